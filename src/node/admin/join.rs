@@ -11,7 +11,7 @@ use super::dependents::{self, Dependents, is_dependable};
 use super::{Admin, unexpected};
 use crate::cluster::join_server::{Admission, Candidate};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
-use crate::recovery::position::{Lack, LogEntry, Position};
+use crate::recovery::position::{LogEntry, MissingWrites, Position};
 
 pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admission> {
     admin.wait_for_start().await?;
@@ -197,21 +197,21 @@ async fn check_readmission(
          objects, because the recovery is confirmed and their shards are being deleted"
     };
     let message = match lack {
-        Lack::Nothing => return Ok(()),
-        Lack::LaterWrites => format!(
+        MissingWrites::Nothing => return Ok(()),
+        MissingWrites::LaterWrites => format!(
             "readmitting this node would lose writes: its metadata reaches {}, but the cluster \
              was recovered from {cluster_recovery_point}. To keep those writes, stop the cluster and run \
              `hamster recover` on this node. {consequence}. To discard this node's writes \
              instead, pass --force",
             position.end
         ),
-        Lack::BetterRecovery(node_recovery_point) => format!(
+        MissingWrites::BetterRecovery(node_recovery_point) => format!(
             "readmitting this node would lose writes: it was recovered from \
              {node_recovery_point}, but the cluster was recovered from {cluster_recovery_point}. \
              To keep those writes, stop the cluster, start this node and readmit the other nodes through it. \
              {consequence}. To discard this node's writes instead, pass --force"
         ),
-        Lack::WritesSinceRecovery(node_recovery_point) => format!(
+        MissingWrites::WritesSinceRecovery(node_recovery_point) => format!(
             "readmitting this node may lose what clients wrote to it after its own recovery from \
              {node_recovery_point}. The cluster was recovered from {cluster_recovery_point}, so the cluster \
              has all earlier writes. Keep the cluster, and pass --force to discard this node's later \

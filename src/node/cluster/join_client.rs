@@ -200,7 +200,7 @@ fn request(applicant: &Applicant<'_>, token: &str) -> Result<Join> {
     Ok(Join {
         token,
         node,
-        request: applicant.request()?,
+        request: applicant.signing_request()?,
         generation: GENERATION,
         ..Join::default()
     })

@@ -4,7 +4,7 @@
 //! |------------------|---------------------------------------------------------|--------------------------------|
 //! | `identity/`      | the node's identity                                     | `src/node/identity`            |
 //! | `lock`           | locked while a process uses the directory               | here                           |
-//! | `drives`         | the drives that this node has; [`mirrored`]             | [`drives`]                     |
+//! | `drives`         | the drives that this node has; [`duplicated`]           | [`drives`]                     |
 //! | `drive-history`  | the counts of their faults                              | [`drives`]                     |
 //! | `addresses`      | the listen addresses of the running node                | here                           |
 //! | a marker         | the directory's phase, unless it is the normal one      | `recovery::phase`              |
@@ -41,9 +41,9 @@
 
 pub mod access;
 pub mod drives;
+pub mod duplicated;
 pub mod files;
 pub mod lock;
-pub mod mirrored;
 pub mod record;
 pub mod remedy;
 pub mod reserve;
@@ -210,7 +210,7 @@ impl DataDir {
 pub fn refuse_drive(path: &Path) -> Result<()> {
     let marker = path.join(drives::MARKER_FILE);
     // Only a file counts as a marker. A directory named `drive` may be a drive inside the data directory.
-    if !marker.is_file() && !mirrored::copy_of(&marker).is_file() {
+    if !marker.is_file() && !duplicated::copy_of(&marker).is_file() {
         return Ok(());
     }
 

@@ -77,8 +77,8 @@ impl<'a> Applicant<'a> {
     }
 
     /// Creates the node's certificate signing request.
-    pub fn request(&self) -> Result<Vec<u8>> {
-        certificates::request(&self.key)
+    pub fn signing_request(&self) -> Result<Vec<u8>> {
+        certificates::signing_request(&self.key)
     }
 
     /// Completes the join: stores the node's record and certificate, and the CA's certificate and key.
@@ -128,7 +128,7 @@ fn read(directory: &Path) -> Result<(NodeRecord, Zeroizing<String>)> {
     let key = files::read_secret_text(&directory.join(NODE_KEY), Secrecy::Secret)?;
 
     // Create a signing request only to check the key, because that fails if the key is corrupt.
-    certificates::request(&key)?;
+    certificates::signing_request(&key)?;
     Ok((record, key))
 }
 

@@ -36,7 +36,7 @@ pub const WITHIN_VALIDITY: UnixTime =
     UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000));
 
 /// Generates the CA of a new cluster, and the key and the certificate of its first node.
-pub fn mint(record: NodeRecord) -> Result<Identity> {
+pub fn new_cluster_identity(record: NodeRecord) -> Result<Identity> {
     Ca::generate(record.cluster_id())?.enrol(record)
 }
 
@@ -181,7 +181,7 @@ pub fn new_key() -> Result<Zeroizing<String>> {
 }
 
 /// Creates a certificate signing request (PKCS #10, DER). It carries only the key; the CA sets all other fields.
-pub fn request(key: &str) -> Result<Vec<u8>> {
+pub fn signing_request(key: &str) -> Result<Vec<u8>> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     let key = KeyPair::from_pem(key).map_err(|error| certificate_error(&error))?;

@@ -10,7 +10,7 @@
 //! | `node.pem`    | this node's certificate                                                               |
 //! | `node.key`    | this node's private key                                                               |
 //! | `node`        | the node record ([`NodeRecord`])                                                      |
-//! | `node.copy`   | the same record; see [`data_dir::mirrored`]                                           |
+//! | `node.copy`   | the same record; see [`data_dir::duplicated`]                                         |
 //! | `update`      | the new contents of all these files, while they are replaced                          |
 //!
 //! The directory is written and synced as `identity.new` and then renamed, so it appears atomically. A joining node
@@ -284,7 +284,7 @@ pub fn prepare_founder(data: &DataDir, record: &NodeRecord) -> Result<NodeRecord
 /// Creates the identity of the node that `record` describes, with a new key and a new CA. Replaces the remains of a
 /// damaged identity.
 pub fn create(data: &DataDir, record: NodeRecord) -> Result<NodeRecord> {
-    let identity = certificates::mint(record)?;
+    let identity = certificates::new_cluster_identity(record)?;
     if exists(data.path()) {
         save(data.path(), &identity)?;
         return Ok(identity.record);

@@ -12,7 +12,7 @@ use super::{
 use crate::data_dir::files::{self, Secrecy};
 use crate::data_dir::record::{self, RecordType};
 use crate::data_dir::remedy::Remedy;
-use crate::data_dir::{DataDir, mirrored};
+use crate::data_dir::{DataDir, duplicated};
 use crate::error::{Error, Result};
 
 const UPDATE: &str = "update";
@@ -116,7 +116,7 @@ pub fn load_and_repair(data: &DataDir) -> Result<Identity> {
         tracing::warn!("{warning}");
     }
     if stored.updated.is_none() {
-        mirrored::repair(NODE_RECORD, &stored.directory.join(NODE), &identity.record);
+        duplicated::repair(NODE_RECORD, &stored.directory.join(NODE), &identity.record);
     }
     Ok(identity)
 }
@@ -132,7 +132,7 @@ pub fn salvage(data_dir: &Path) -> Result<Option<Identity>> {
     match stored.identity() {
         Err(Error::Damaged(_)) => match stored.record() {
             Err(Error::Damaged(_)) => Ok(None),
-            record => certificates::mint(record?).map(Some),
+            record => certificates::new_cluster_identity(record?).map(Some),
         },
         identity => identity.map(Some),
     }

@@ -293,7 +293,7 @@ fn admitted<'a>(data: &'a DataDir, member: &Identity) -> (Applicant<'a>, String)
         ..new_node()
     };
     let mut applicant = Applicant::new(data, &record).unwrap();
-    let key = requested_key(&applicant.request().unwrap()).unwrap();
+    let key = requested_key(&applicant.signing_request().unwrap()).unwrap();
     applicant.record.number = 2;
     let certificate = member
         .ca

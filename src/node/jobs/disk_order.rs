@@ -77,7 +77,7 @@ pub async fn find_places(drive: &Drive, shards: &mut [OrderedShard]) -> engine::
 }
 
 /// The first shards in a range of places.
-pub struct Window {
+pub struct ShardWindow {
     range: (Bound<Place>, Bound<Place>),
     capacity: usize,
     shards: BTreeMap<Place, Details>,
@@ -88,11 +88,11 @@ pub struct Window {
     has_overflowed: bool,
 }
 
-impl Window {
+impl ShardWindow {
     /// Creates an empty window for the shards after the place `after`, up to and including `until`. `total_shards` is
     /// the number of shards in all windows together.
-    pub fn new(after: Option<Place>, until: Option<Place>, total_shards: u64) -> Window {
-        Window {
+    pub fn new(after: Option<Place>, until: Option<Place>, total_shards: u64) -> ShardWindow {
+        ShardWindow {
             range: (
                 after.map_or(Bound::Unbounded, Bound::Excluded),
                 until.map_or(Bound::Unbounded, Bound::Included),
@@ -200,7 +200,7 @@ mod tests {
         let count = 2 * DISK_ORDER_MIN_SHARDS as u64 + 1;
         let mut places = Vec::new();
         for has_more in [true, true, false] {
-            let mut window = Window::new(places.last().copied(), None, count);
+            let mut window = ShardWindow::new(places.last().copied(), None, count);
             (0..count).for_each(|number| window.offer(shard(number)));
             assert_eq!(window.has_overflowed(), has_more);
             while let Some(next) = window.pop() {
@@ -216,7 +216,7 @@ mod tests {
     fn a_window_ignores_the_shards_beyond_its_range() {
         let mut places = [0, 1, 2, 3].map(|number| shard(number).place);
         places.sort();
-        let mut window = Window::new(Some(places[0]), Some(places[2]), 4);
+        let mut window = ShardWindow::new(Some(places[0]), Some(places[2]), 4);
         (0..4).for_each(|number| window.offer(shard(number)));
         let kept = std::iter::from_fn(|| window.pop()).map(|next| next.place);
         assert_eq!(Vec::from_iter(kept), places[1..3]);

@@ -75,7 +75,7 @@ pub struct Position {
 
 /// Which writes of a former member are missing from a recovered cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lack {
+pub enum MissingWrites {
     /// No write is missing.
     Nothing,
     /// The writes up to the end of the member's log are missing. It would have been better to recover from this member.
@@ -156,7 +156,7 @@ impl Position {
         &self,
         last_kept: LogEntry,
         recoveries: &[RecoveryRecord],
-    ) -> (Lack, LogEntry) {
+    ) -> (MissingWrites, LogEntry) {
         let Some(shared_recovery) = self
             .recoveries
             .iter()
@@ -167,34 +167,34 @@ impl Position {
 
         let Some(last_kept) = next_fork(recoveries, shared_recovery) else {
             // The cluster has not been recovered since, so only the survivor can have forked.
-            let lack = next_fork(&self.recoveries, shared_recovery)
-                .map_or(Lack::Nothing, Lack::WritesSinceRecovery);
-            return (lack, LogEntry::kept_by(shared_recovery));
+            let missing = next_fork(&self.recoveries, shared_recovery)
+                .map_or(MissingWrites::Nothing, MissingWrites::WritesSinceRecovery);
+            return (missing, LogEntry::kept_by(shared_recovery));
         };
 
         // The cluster has forked since the shared recovery. Compare that fork with the survivor's fork or end.
-        let lack = match next_fork(&self.recoveries, shared_recovery) {
-            Some(own_fork) if own_fork > last_kept => Lack::BetterRecovery(own_fork),
-            Some(own_fork) => Lack::WritesSinceRecovery(own_fork),
-            None if self.end > last_kept => Lack::LaterWrites,
-            None => Lack::Nothing,
+        let missing = match next_fork(&self.recoveries, shared_recovery) {
+            Some(own_fork) if own_fork > last_kept => MissingWrites::BetterRecovery(own_fork),
+            Some(own_fork) => MissingWrites::WritesSinceRecovery(own_fork),
+            None if self.end > last_kept => MissingWrites::LaterWrites,
+            None => MissingWrites::Nothing,
         };
-        (lack, last_kept)
+        (missing, last_kept)
     }
 
     /// Compares this survivor with a cluster whose recovery kept the entries up to `last_kept`, if the two share no
     /// known recovery.
-    fn compare_with_recovery(&self, last_kept: LogEntry) -> Lack {
+    fn compare_with_recovery(&self, last_kept: LogEntry) -> MissingWrites {
         match self.fork {
-            Some(fork) if fork.kept > last_kept && fork.is_confirmed => Lack::LaterWrites,
-            Some(fork) if fork.kept > last_kept => Lack::BetterRecovery(fork.kept),
+            Some(fork) if fork.kept > last_kept && fork.is_confirmed => MissingWrites::LaterWrites,
+            Some(fork) if fork.kept > last_kept => MissingWrites::BetterRecovery(fork.kept),
             // A recovery begins a new term, so the member's entries after its fork have a higher term than `fork.kept`.
             // If the cluster's recovery kept no higher term, the cluster has none of those entries.
             Some(fork) if !fork.is_confirmed || last_kept.term == fork.kept.term => {
-                Lack::WritesSinceRecovery(fork.kept)
+                MissingWrites::WritesSinceRecovery(fork.kept)
             }
-            _ if self.end > last_kept => Lack::LaterWrites,
-            _ => Lack::Nothing,
+            _ if self.end > last_kept => MissingWrites::LaterWrites,
+            _ => MissingWrites::Nothing,
         }
     }
 }
@@ -235,19 +235,19 @@ mod tests {
         assert!(better.is_ahead_of(&worse) && !worse.is_ahead_of(&better));
         assert_eq!(
             better.compare_with_recovery(entry(1, 50)),
-            Lack::LaterWrites
+            MissingWrites::LaterWrites
         );
         for is_confirmed in [false, true] {
             let worse = recovered(entry(1, 50), entry(2, 55), is_confirmed);
             assert_eq!(
                 worse.compare_with_recovery(entry(1, 80)),
-                Lack::WritesSinceRecovery(entry(1, 50))
+                MissingWrites::WritesSinceRecovery(entry(1, 50))
             );
         }
         let better = recovered(entry(1, 80), entry(2, 82), false);
         assert_eq!(
             better.compare_with_recovery(entry(1, 50)),
-            Lack::BetterRecovery(entry(1, 80))
+            MissingWrites::BetterRecovery(entry(1, 80))
         );
     }
 
@@ -256,7 +256,7 @@ mod tests {
         let copy = recovered(entry(1, 50), entry(2, 900), false);
         assert_eq!(
             copy.compare_with_recovery(entry(3, 80)),
-            Lack::WritesSinceRecovery(entry(1, 50))
+            MissingWrites::WritesSinceRecovery(entry(1, 50))
         );
     }
 
@@ -277,7 +277,7 @@ mod tests {
         }
     }
 
-    fn lack(copy: &Position, cluster: &Position) -> Lack {
+    fn missing(copy: &Position, cluster: &Position) -> MissingWrites {
         copy.compare_with_cluster(cluster.shared_end(), &cluster.recoveries)
             .0
     }
@@ -292,20 +292,26 @@ mod tests {
         assert!(better.is_ahead_of(&worse) && !worse.is_ahead_of(&better));
         assert_eq!(
             better.compare_with_cluster(entry(1, 17), &worse.recoveries),
-            (Lack::LaterWrites, entry(3, 29))
+            (MissingWrites::LaterWrites, entry(3, 29))
         );
-        assert_eq!(lack(&after(&[first], entry(3, 29)), &worse), Lack::Nothing);
         assert_eq!(
-            lack(&worse, &better),
-            Lack::WritesSinceRecovery(entry(3, 29))
+            missing(&after(&[first], entry(3, 29)), &worse),
+            MissingWrites::Nothing
+        );
+        assert_eq!(
+            missing(&worse, &better),
+            MissingWrites::WritesSinceRecovery(entry(3, 29))
         );
 
         let better = after(&[first, recovery(3, 39, 3)], entry(4, 41));
         assert!(better.is_ahead_of(&worse));
-        assert_eq!(lack(&better, &worse), Lack::BetterRecovery(entry(3, 39)));
         assert_eq!(
-            lack(&worse, &better),
-            Lack::WritesSinceRecovery(entry(3, 29))
+            missing(&better, &worse),
+            MissingWrites::BetterRecovery(entry(3, 39))
+        );
+        assert_eq!(
+            missing(&worse, &better),
+            MissingWrites::WritesSinceRecovery(entry(3, 29))
         );
     }
 
@@ -314,16 +320,25 @@ mod tests {
         let copy = after(&[recovery(1, 17, 1)], entry(2, 20));
         let cluster = after(&[recovery(1, 17, 2), recovery(2, 30, 3)], entry(3, 35));
         assert_eq!(
-            lack(&copy, &cluster),
-            Lack::WritesSinceRecovery(entry(1, 17))
+            missing(&copy, &cluster),
+            MissingWrites::WritesSinceRecovery(entry(1, 17))
         );
     }
 
     #[test]
     fn a_recovery_long_ago_does_not_affect_the_comparison() {
         let copy = recovered(entry(1, 50), entry(4, 900), true);
-        assert_eq!(copy.compare_with_recovery(entry(4, 900)), Lack::Nothing);
-        assert_eq!(copy.compare_with_recovery(entry(4, 899)), Lack::LaterWrites);
-        assert_eq!(copy.compare_with_recovery(entry(1, 40)), Lack::LaterWrites);
+        assert_eq!(
+            copy.compare_with_recovery(entry(4, 900)),
+            MissingWrites::Nothing
+        );
+        assert_eq!(
+            copy.compare_with_recovery(entry(4, 899)),
+            MissingWrites::LaterWrites
+        );
+        assert_eq!(
+            copy.compare_with_recovery(entry(1, 40)),
+            MissingWrites::LaterWrites
+        );
     }
 }

@@ -10,7 +10,7 @@ use raft::offline::LogTip;
 
 /// Logs that can be combined.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Group {
+pub struct LogGroup {
     /// The tip of the longest log.
     pub head: LogTip,
     /// The indexes of the group's logs in the argument of [`rank`].
@@ -22,15 +22,15 @@ pub struct Group {
 ///
 /// Groups that another log continues or has abandoned come last. Among the rest, groups that have a mirror on the
 /// mounted drives come first, because their shards are on those drives. Ties go to the longest log.
-pub fn rank(logs: &[LogTip], first_mirror: usize, manifests: &[LogTip]) -> Vec<Group> {
+pub fn rank(logs: &[LogTip], first_mirror: usize, manifests: &[LogTip]) -> Vec<LogGroup> {
     let mut longest_first: Vec<&LogTip> = logs.iter().collect();
     longest_first.sort_by_key(|tip| Reverse((tip.last_index, tip.history.has_nonce())));
 
-    let mut groups: Vec<Group> = Vec::new();
+    let mut groups: Vec<LogGroup> = Vec::new();
     for tip in longest_first {
         if !groups.iter().any(|group| can_combine(&group.head, tip)) {
             let members = (0..logs.len()).filter(|member| can_combine(tip, &logs[*member]));
-            groups.push(Group {
+            groups.push(LogGroup {
                 head: tip.clone(),
                 members: members.collect(),
             });

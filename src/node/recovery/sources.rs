@@ -15,7 +15,7 @@ use raft::offline::{
 use raft::state::kv::{DiskKv, Kv, legacy};
 
 use super::plan::failed;
-use super::ranking::{Group, rank};
+use super::ranking::{LogGroup, rank};
 use super::store::offline_work;
 use super::{BackupFile, RecoveryOptions, Summary};
 use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR, drives, files};
@@ -156,7 +156,8 @@ pub fn choose(
     let manifests = survey.drives.iter().flat_map(|drive| &drive.manifest);
     let manifests: Vec<LogTip> = manifests.map(MirrorManifest::tip).collect();
 
-    let members_of = |group: &Group| Vec::from_iter(group.members.iter().map(|at| &remains[*at]));
+    let members_of =
+        |group: &LogGroup| Vec::from_iter(group.members.iter().map(|at| &remains[*at]));
     // Only the first of the `remains` is in the data directory. All others are mirrors.
     let ranked = rank(&logs, 1, &manifests);
     let groups = ranked.iter().map(|group| (&group.head, members_of(group)));

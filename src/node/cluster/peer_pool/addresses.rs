@@ -29,7 +29,7 @@ impl PeerPool {
             sleep(HEALTH_INTERVAL).await;
 
             // Query immediately whenever the set of unreachable members changes.
-            let missing = self.missing_named_members();
+            let missing = self.unreachable_with_host_name();
             if missing != missing_before {
                 missing_before = missing;
                 questions = 0;
@@ -73,7 +73,7 @@ impl PeerPool {
     }
 
     /// Returns the members that advertise a host name, and to which this node has no Raft link.
-    fn missing_named_members(&self) -> Vec<u16> {
+    fn unreachable_with_host_name(&self) -> Vec<u16> {
         let known_members = self.known_members.borrow();
         let missing = known_members.members().iter().filter(|(number, record)| {
             **number != self.number
@@ -103,7 +103,7 @@ impl PeerPool {
             .call(peer, &request, RpcKind::MemberList as u16)
             .await?;
 
-        for number in self.missing_named_members() {
+        for number in self.unreachable_with_host_name() {
             let number = u32::from(number);
             if let Some(record) = list.members.get(&number)
                 && let Some(ip) = list.ip_addresses.get(&number)

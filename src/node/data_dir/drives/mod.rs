@@ -36,7 +36,7 @@ pub use fault_counts::FaultCountsKeeper;
 pub use ignored::IgnoredFlag;
 pub use matcher::Origin;
 use matcher::{
-    Decision, Finding, MatchOptions, Matching, Presence, match_drives, paths_to_examine,
+    Decision, DirContents, MatchOptions, Matching, Presence, match_drives, paths_to_examine,
     removed_cause,
 };
 pub use probe::{MARKER_FILE, for_each, volume_and_space, with_deadline};
@@ -46,7 +46,7 @@ pub use volume::Volume;
 
 use super::files::{self, Secrecy};
 use super::record::RecordType;
-use super::{DRIVES_FILE, DataDir, mirrored};
+use super::{DRIVES_FILE, DataDir, duplicated};
 use crate::error::{Error, Result};
 
 const DRIVES_RECORD: RecordType = RecordType {
@@ -192,7 +192,7 @@ pub struct Drives {
 /// What the directories hold, and the locks of those that hold a drive of this node.
 #[derive(Default)]
 struct ExaminedDirs {
-    findings: Vec<(String, Finding)>,
+    findings: Vec<(String, DirContents)>,
     opened: BTreeMap<String, Opened>,
 }
 
@@ -200,13 +200,13 @@ impl ExaminedDirs {
     /// Sets the finding of a directory.
     fn set_finding(&mut self, path: &str, contents: std::result::Result<probe::Found, String>) {
         let finding = match contents {
-            Ok(probe::Found::Absent) => Finding::Absent,
-            Ok(probe::Found::Empty) => Finding::Empty,
+            Ok(probe::Found::Absent) => DirContents::Absent,
+            Ok(probe::Found::Empty) => DirContents::Empty,
             Ok(probe::Found::Own(Marker { number, nonce, .. }, opened)) => {
                 self.opened.insert(path.to_owned(), opened);
-                Finding::Own { number, nonce }
+                DirContents::Own { number, nonce }
             }
-            Err(cause) => Finding::Unusable(cause),
+            Err(cause) => DirContents::Unusable(cause),
         };
 
         match self
@@ -256,7 +256,7 @@ impl ExaminedDirs {
             for second in first + 1..self.findings.len() {
                 let (old_path, finding) = &self.findings[first];
                 let (new_path, other_finding) = &self.findings[second];
-                let Finding::Own { number, .. } = finding else {
+                let DirContents::Own { number, .. } = finding else {
                     continue;
                 };
                 if finding != other_finding {
@@ -323,7 +323,7 @@ impl DataDir {
     pub fn open_drives(&self, options: DriveOptions<'_>) -> Result<Drives> {
         let stored = self.read_drives()?;
         if let Some(record) = &stored {
-            mirrored::repair(DRIVES_RECORD, &self.path.join(DRIVES_FILE), record);
+            duplicated::repair(DRIVES_RECORD, &self.path.join(DRIVES_FILE), record);
         }
         let old_record = stored.unwrap_or_default();
 
@@ -437,7 +437,7 @@ impl DataDir {
         for entry in old_record.open_directories(in_use) {
             examined.findings.push((
                 entry.path.clone(),
-                Finding::Own {
+                DirContents::Own {
                     number: entry.number,
                     nonce: entry.nonce,
                 },
@@ -670,11 +670,11 @@ impl DataDir {
 
     /// Reads the file `drives` or its duplicate; `None` if neither exists.
     pub(super) fn read_drives(&self) -> Result<Option<DrivesRecord>> {
-        mirrored::read(DRIVES_RECORD, &self.path.join(DRIVES_FILE), Secrecy::Secret)
+        duplicated::read(DRIVES_RECORD, &self.path.join(DRIVES_FILE), Secrecy::Secret)
     }
 
     fn write_drives(&self, list: &DrivesRecord) -> Result<()> {
-        mirrored::write(DRIVES_RECORD, &self.path.join(DRIVES_FILE), list)
+        duplicated::write(DRIVES_RECORD, &self.path.join(DRIVES_FILE), list)
     }
 
     /// Raises the probe count in the data directory and on all drives, so that even after the shortest run an earlier

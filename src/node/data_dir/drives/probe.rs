@@ -12,15 +12,15 @@ use engine::io::copy_on_write;
 
 use super::Volume;
 use crate::data_dir::access::{self, Denial};
+use crate::data_dir::duplicated;
 use crate::data_dir::files::{self, Secrecy};
 use crate::data_dir::lock::FileLock;
-use crate::data_dir::mirrored;
 use crate::data_dir::record::{self, RecordType};
 use crate::data_dir::sectors;
 use crate::data_dir::space::Space;
 use crate::error::Error;
 
-/// The file that identifies a drive. It is [`mirrored`].
+/// The file that identifies a drive. It is [`duplicated`].
 pub const MARKER_FILE: &str = "drive";
 const MARKER_RECORD: RecordType = RecordType {
     tag: *b"driv",
@@ -176,7 +176,7 @@ pub fn examine(
     check(marker.number)?;
 
     let opened = open(path)?;
-    mirrored::repair(MARKER_RECORD, &path.join(MARKER_FILE), &marker);
+    duplicated::repair(MARKER_RECORD, &path.join(MARKER_FILE), &marker);
     Ok(Found::Own(marker, opened))
 }
 
@@ -185,7 +185,7 @@ pub fn examine(
 pub fn read_marker(path: &Path) -> Result<Option<Marker>, String> {
     sectors::check(path)?;
     let file = path.join(MARKER_FILE);
-    mirrored::read(MARKER_RECORD, &file, Secrecy::Public).map_err(|error| match error {
+    duplicated::read(MARKER_RECORD, &file, Secrecy::Public).map_err(|error| match error {
         Error::Damaged(damage) => format!(
             "its file `{MARKER_FILE}` is corrupt, so the drive was overwritten or is failing \
              ({damage})"
@@ -299,7 +299,7 @@ pub fn format(path: &Path, marker: &Marker) -> Result<Opened, String> {
     if claim.is_err() || path.join(MARKER_FILE).exists() {
         return Err("another process uses it, or it was given twice".to_owned());
     }
-    mirrored::write(MARKER_RECORD, &path.join(MARKER_FILE), marker)
+    duplicated::write(MARKER_RECORD, &path.join(MARKER_FILE), marker)
         .map_err(|error| error.to_string())?;
     drop(claim);
 

@@ -1,4 +1,4 @@
-//! The superblock is the file that describes how a drive's shards are laid out. [`mirrored`] stores it twice.
+//! The superblock is the file that describes how a drive's shards are laid out. [`duplicated`] stores it twice.
 //!
 //! A *store* is one of the drive's `core-NN` directories. A shard's partition selects its store, so using the wrong
 //! number of stores would hide shards. The number of stores on an existing drive is therefore never derived from the
@@ -11,7 +11,7 @@ use std::path::Path;
 
 use crate::data_dir::files::Secrecy;
 use crate::data_dir::record::RecordType;
-use crate::data_dir::{CORES_MAX, core_dirs, mirrored};
+use crate::data_dir::{CORES_MAX, core_dirs, duplicated};
 use crate::error::{Error, Result};
 
 const FILE_NAME: &str = "superblock";
@@ -45,7 +45,7 @@ pub struct Expectation {
 /// Returns the number of stores of the drive with this nonce, and gives the drive a superblock if it has no intact one.
 pub fn read_or_create(drive: &Path, nonce: u64, expectation: Expectation) -> Result<u32> {
     let path = drive.join(FILE_NAME);
-    let stored: Option<Superblock> = match mirrored::read(RECORD, &path, Secrecy::Public) {
+    let stored: Option<Superblock> = match duplicated::read(RECORD, &path, Secrecy::Public) {
         Err(Error::Damaged(damage)) => {
             tracing::warn!("{damage}, so it is written again; check the disk");
             None
@@ -56,13 +56,13 @@ pub fn read_or_create(drive: &Path, nonce: u64, expectation: Expectation) -> Res
     let is_valid =
         |found: &Superblock| found.nonce == nonce && (1..=CORES_MAX.into()).contains(&found.stores);
     if let Some(superblock) = stored.filter(is_valid) {
-        mirrored::repair(RECORD, &path, &superblock);
+        duplicated::repair(RECORD, &path, &superblock);
         return Ok(superblock.stores);
     }
 
     let stores = count_stores(drive, expectation)?;
     // A full or read-only drive must stay readable, so a failed write is not an error.
-    if let Err(error) = mirrored::write(RECORD, &path, &Superblock { nonce, stores }) {
+    if let Err(error) = duplicated::write(RECORD, &path, &Superblock { nonce, stores }) {
         tracing::warn!("{error}; the next startup tries again");
     }
     Ok(stores)

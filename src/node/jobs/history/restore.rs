@@ -26,7 +26,7 @@ const RETRY_DELAYS: [Duration; 3] = [
 
 /// The result for a key that has not failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Progress {
+pub(super) enum KeyStatus {
     /// The difference was undone.
     Undone,
     /// The key no longer differs from the view.
@@ -43,11 +43,11 @@ impl Restorer {
     pub(super) async fn share_all(
         &self,
         differences: &[Difference],
-    ) -> raft::Result<Vec<Result<Progress, Failure>>> {
+    ) -> raft::Result<Vec<Result<KeyStatus, Failure>>> {
         let Copier {
             context, bucket, ..
         } = &self.0;
-        let mut results = Vec::from_iter(differences.iter().map(|_| Ok(Progress::MustCopy)));
+        let mut results = Vec::from_iter(differences.iter().map(|_| Ok(KeyStatus::MustCopy)));
         if context.metadata.generation() < SHARING_GENERATION {
             return Ok(results);
         }
@@ -89,9 +89,9 @@ impl Restorer {
     pub(super) async fn finish(
         &self,
         key: &str,
-        mut result: Result<Progress, Failure>,
-    ) -> Result<Progress, Failure> {
-        if matches!(result, Ok(Progress::MustCopy)) {
+        mut result: Result<KeyStatus, Failure>,
+    ) -> Result<KeyStatus, Failure> {
+        if matches!(result, Ok(KeyStatus::MustCopy)) {
             result = self.attempt(key).await;
         }
 
@@ -106,7 +106,7 @@ impl Restorer {
     }
 
     /// Compares a key with the view again, and undoes the difference in whichever way is possible.
-    async fn attempt(&self, key: &str) -> Result<Progress, Failure> {
+    async fn attempt(&self, key: &str) -> Result<KeyStatus, Failure> {
         let Copier {
             context,
             bucket,
@@ -114,7 +114,7 @@ impl Restorer {
             ..
         } = &self.0;
         let Some(difference) = context.metadata.difference(bucket, key, rewind).await? else {
-            return Ok(Progress::Unchanged);
+            return Ok(KeyStatus::Unchanged);
         };
         if difference.overtaken_by.is_some() {
             return Err(Failure::Overtaken);
@@ -122,10 +122,10 @@ impl Restorer {
 
         let mut results = self.share_all(std::slice::from_ref(&difference)).await?;
         match results.remove(0) {
-            Ok(Progress::MustCopy) => {
+            Ok(KeyStatus::MustCopy) => {
                 engine::reach!("rewind-copies-bytes");
                 self.0.undo(&difference).await?;
-                Ok(Progress::Undone)
+                Ok(KeyStatus::Undone)
             }
             result => result,
         }
@@ -135,7 +135,7 @@ impl Restorer {
     async fn commit(
         &self,
         keys: impl ExactSizeIterator<Item = &String>,
-    ) -> raft::Result<Vec<Result<Progress, Failure>>> {
+    ) -> raft::Result<Vec<Result<KeyStatus, Failure>>> {
         let count = keys.len();
         if count == 0 {
             return Ok(Vec::new());
@@ -156,9 +156,9 @@ impl Restorer {
             return Ok((0..count).map(|_| Err(Failure::Cancelled)).collect());
         };
         let result_of = |outcome| match outcome {
-            KeyOutcome::Restored | KeyOutcome::Deleted => Ok(Progress::Undone),
-            KeyOutcome::Unchanged => Ok(Progress::Unchanged),
-            KeyOutcome::Refused(Outcome::CannotShare) => Ok(Progress::MustCopy),
+            KeyOutcome::Restored | KeyOutcome::Deleted => Ok(KeyStatus::Undone),
+            KeyOutcome::Unchanged => Ok(KeyStatus::Unchanged),
+            KeyOutcome::Refused(Outcome::CannotShare) => Ok(KeyStatus::MustCopy),
             KeyOutcome::Refused(refusal) => Err(refusal.into()),
             KeyOutcome::Overtaken => Err(Failure::Overtaken),
             KeyOutcome::VersioningSuspended => {

@@ -13,7 +13,7 @@ use raft::state::command::{CommandKind, SaveRewind};
 use raft::state::record::{RewindRecord, RewindState, SettingChange};
 
 use super::copy::{Copier, Failure};
-use super::restore::{Progress, Restorer};
+use super::restore::{KeyStatus, Restorer};
 use crate::jobs::{Context, Job, JobError, Next};
 use crate::telemetry::stats::JobProgress;
 use crate::text::{quoted, storable};
@@ -201,7 +201,7 @@ async fn restore_batch(
     let mut unfinished = Vec::new();
     for (difference, result) in batch.iter().zip(restorer.share_all(batch).await?) {
         match result {
-            Ok(Progress::MustCopy) | Err(Failure::Transient(_)) => {
+            Ok(KeyStatus::MustCopy) | Err(Failure::Transient(_)) => {
                 unfinished.push((difference, result));
             }
             result => tally.count(difference, result)?,
@@ -242,16 +242,16 @@ impl Tally<'_> {
     fn count(
         &mut self,
         difference: &Difference,
-        result: Result<Progress, Failure>,
+        result: Result<KeyStatus, Failure>,
     ) -> raft::Result<()> {
         let rewind = &mut *self.rewind;
         match result {
-            Ok(Progress::Unchanged) => {}
-            Ok(Progress::MustCopy) => unreachable!("`Restorer::finish` copies the bytes"),
-            Ok(Progress::Undone) if difference.kind == DifferenceKind::Created => {
+            Ok(KeyStatus::Unchanged) => {}
+            Ok(KeyStatus::MustCopy) => unreachable!("`Restorer::finish` copies the bytes"),
+            Ok(KeyStatus::Undone) if difference.kind == DifferenceKind::Created => {
                 rewind.deleted += 1;
             }
-            Ok(Progress::Undone) => {
+            Ok(KeyStatus::Undone) => {
                 rewind.restored += 1;
                 rewind.restored_bytes += difference.size();
                 self.progress.add(BlobCount::one(difference.size()));

@@ -1,7 +1,7 @@
 //! Starts the moves that read from a hard drive in the order of their shards on the disk.
 //!
 //! The moves of equal urgency that read the same hard drive form a queue, which is kept across plans. The queue sorts
-//! their shards one [`Window`] at a time. Neighbouring small shards are then read together, and large shards are read
+//! their shards one [`ShardWindow`] at a time. Neighbouring small shards are then read together, and large shards are read
 //! one after the other.
 //!
 //! A queue only suggests an order. Each blob's record is read when its turn comes, and its step comes from the current
@@ -24,7 +24,7 @@ use raft::state::cluster::index::ReferencedBlob;
 use super::step::charge_in_advance;
 use super::{BYTES_PER_PERMIT, Load, PlannedStep, Repairer, Round, Urgency};
 use crate::jobs::JobError;
-use crate::jobs::disk_order::{OrderedShard, Window, find_places};
+use crate::jobs::disk_order::{OrderedShard, ShardWindow, find_places};
 use crate::limits::REPAIR_BATCH_BLOBS;
 
 /// If a drive takes longer than this to report where its shards lie, the rest of the window is not sorted by position.
@@ -50,7 +50,7 @@ pub(super) struct Queues(BTreeMap<QueueKey, Queue>);
 
 /// One window of a queue.
 pub(super) struct Queue {
-    window: Window,
+    window: ShardWindow,
     /// The groups whose shards have yet to be offered to the window, in reverse order.
     unscanned: Vec<Group>,
     /// The row at which the scan of the last group in `unscanned` continues.
@@ -209,7 +209,7 @@ impl Worker {
         let steps = steps.filter(|planned| !self.repairer.is_backing_off(&planned.group));
         let blobs = steps.clone().map(|planned| planned.blobs).sum();
         Queue {
-            window: Window::new(after, None, blobs),
+            window: ShardWindow::new(after, None, blobs),
             unscanned: steps.map(|planned| planned.group.clone()).collect(),
             next_row: None,
             is_answering: true,

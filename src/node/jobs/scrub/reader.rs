@@ -13,7 +13,7 @@ use raft::state::key;
 use raft::state::record::ScrubFindings;
 
 use super::cursor::{cursor_at, final_cursor, place_in, progress_of};
-use crate::jobs::disk_order::{OrderedShard, Window, find_places};
+use crate::jobs::disk_order::{OrderedShard, ShardWindow, find_places};
 use crate::jobs::{Context, JobError};
 use crate::limits::{DISK_ORDER_WINDOWS, JOB_POLL_INTERVAL};
 
@@ -31,9 +31,9 @@ pub(super) struct Plan {
     until: Option<Place>,
 }
 
-/// One [`Window`] of shards, and the progress through it.
+/// One [`ShardWindow`] of shards, and the progress through it.
 struct Stretch {
-    window: Window,
+    window: ShardWindow,
     /// The row at which the scan of the index continues; `None` once the scan has ended.
     next_row: Option<Vec<u8>>,
     /// Whether the whole pass was due when the scan began.
@@ -167,7 +167,7 @@ impl DriveReader {
     async fn begin_stretch(&self, step: &Step, end: Partition) -> Stretch {
         let shards = self.count_shards().await;
         Stretch {
-            window: Window::new(
+            window: ShardWindow::new(
                 place_in(&step.cursor, self.drive.id()),
                 step.plan.until,
                 shards,

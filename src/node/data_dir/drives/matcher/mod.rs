@@ -33,7 +33,7 @@ use crate::error::{Error, Result};
 
 /// What a directory holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Finding {
+pub enum DirContents {
     /// The directory does not exist.
     Absent,
     /// The directory is empty.
@@ -126,7 +126,7 @@ pub fn paths_to_examine(record: &DrivesRecord, options: MatchOptions<'_>) -> Vec
 pub fn match_drives(
     old_record: &DrivesRecord,
     options: MatchOptions<'_>,
-    findings: &[(String, Finding)],
+    findings: &[(String, DirContents)],
 ) -> Result<Decision> {
     let presence = vec![Presence::Unmatched; old_record.drives.len()];
     let mut matcher = Matcher {
@@ -144,9 +144,9 @@ pub fn match_drives(
     let mut unrecognised = Vec::new();
     for (path, finding) in findings {
         match finding {
-            Finding::Own { number, nonce } => {
+            DirContents::Own { number, nonce } => {
                 if let Err(cause) = matcher.recognise(path, *number, *nonce) {
-                    unrecognised.push((path, Finding::Unusable(cause)));
+                    unrecognised.push((path, DirContents::Unusable(cause)));
                 }
             }
             other => unrecognised.push((path, other.clone())),
@@ -328,7 +328,7 @@ impl Matcher<'_> {
     ///
     /// A `--drive` counts regardless of what its directory holds. Even if the new disk cannot be used, the old drive's
     /// empty directory is still a bare mount point.
-    fn count_new_paths(&self, unrecognised: &[(&String, Finding)]) -> usize {
+    fn count_new_paths(&self, unrecognised: &[(&String, DirContents)]) -> usize {
         let added = self.drives()[self.old_record.drives.len()..].iter();
         let unmatched = unrecognised
             .iter()
@@ -361,7 +361,8 @@ impl Matcher<'_> {
             // If there is a new path, the replacement is at that path and not here.
             Some(index) => self.is_replaced(index) && self.new_path_count == 0,
             None => {
-                !self.matching.record.vacated.contains(path) && self.drive_on_the_move().is_none()
+                !self.matching.record.vacated.contains(path)
+                    && self.possibly_moved_drive().is_none()
             }
         };
         is_free && self.options.origin != Origin::TakeBack && self.options.given.contains(path)
@@ -369,7 +370,7 @@ impl Matcher<'_> {
 
     /// Returns the number of an absent drive whose old path is not in any `--drive`. Such a drive may have moved, so a
     /// new `--drive` may be meant for it.
-    fn drive_on_the_move(&self) -> Option<u32> {
+    fn possibly_moved_drive(&self) -> Option<u32> {
         if self.options.origin != Origin::Flag {
             return None;
         }
@@ -386,7 +387,7 @@ impl Matcher<'_> {
     }
 
     /// Refuses wrong flags before anything is written.
-    fn check_flags(&self, unrecognised: &[(&String, Finding)]) -> Result<()> {
+    fn check_flags(&self, unrecognised: &[(&String, DirContents)]) -> Result<()> {
         if let Some(number) = self
             .options
             .replaces
@@ -409,14 +410,14 @@ impl Matcher<'_> {
     }
 
     /// Refuses a new drive whose directory does not exist, unless it may be created there.
-    fn check_exists(&self, path: &str, finding: &Finding) -> Result<()> {
+    fn check_exists(&self, path: &str, finding: &DirContents) -> Result<()> {
         let parent = Path::new(path).parent();
         let may_create = self
             .options
             .creates_in
             .iter()
             .any(|place| parent == Some(place));
-        if *finding == Finding::Absent && !may_create {
+        if *finding == DirContents::Absent && !may_create {
             return Err(Error::usage(format!(
                 "the drive {path} does not exist: check the path and that the disk is mounted, \
                  then create the directory"
@@ -427,7 +428,7 @@ impl Matcher<'_> {
 
     /// Refuses to replace some drives in place and others at new paths, because the node could not tell which of the
     /// old, empty directories have a new disk and which are bare mount points.
-    fn check_replacements(&self, unrecognised: &[(&String, Finding)]) -> Result<()> {
+    fn check_replacements(&self, unrecognised: &[(&String, DirContents)]) -> Result<()> {
         let awaited = (0..self.old_record.drives.len())
             .filter(|index| self.awaits_replacement(*index))
             .count();
@@ -439,7 +440,7 @@ impl Matcher<'_> {
             let is_old_path = self
                 .expected_at(path)
                 .is_some_and(|index| self.awaits_replacement(index));
-            if is_old_path && *finding == Finding::Empty && self.options.given.contains(path) {
+            if is_old_path && *finding == DirContents::Empty && self.options.given.contains(path) {
                 return Err(Error::usage(format!(
                     "cannot tell whether {path} has a new disk or is a bare mount point: start \
                      without --replaces-drive and the new paths, and run `hamster drive replace` \
@@ -452,11 +453,11 @@ impl Matcher<'_> {
 
     /// Returns a new drive number if the directory should be formatted. Otherwise records why the
     /// directory is not used.
-    fn assign_number_or_skip(&mut self, path: &String, finding: Finding) -> Option<u32> {
+    fn assign_number_or_skip(&mut self, path: &String, finding: DirContents) -> Option<u32> {
         let expected = self.expected_at(path);
         let last_number = self.matching.record.last_number;
         let cause = match (finding, expected) {
-            (Finding::Unusable(cause), _) => cause,
+            (DirContents::Unusable(cause), _) => cause,
             _ if self.is_vacant(path) && last_number < u16::MAX.into() => {
                 return Some(last_number + 1);
             }
@@ -512,7 +513,7 @@ impl Matcher<'_> {
             (_, None) => format!(
                 "it is empty, and may be the bare mount point of the missing drive {}. Mount that \
                  drive and restart, or run `hamster drive add {path}` if this is a new disk",
-                self.drive_on_the_move()?
+                self.possibly_moved_drive()?
             ),
         };
 

@@ -53,7 +53,7 @@ fn path(place: usize) -> String {
 }
 
 struct Machine {
-    disks: BTreeMap<String, Finding>,
+    disks: BTreeMap<String, DirContents>,
     record: DrivesRecord,
     nonces: u64,
 }
@@ -74,7 +74,7 @@ impl Machine {
                     self.nonces += 1;
                     self.disks.insert(
                         path,
-                        Finding::Own {
+                        DirContents::Own {
                             number,
                             nonce: self.nonces,
                         },
@@ -86,7 +86,7 @@ impl Machine {
 
     fn holds(&self, path: &str, known: &DriveEntry) -> bool {
         self.disks[path]
-            == Finding::Own {
+            == DirContents::Own {
                 number: known.number,
                 nonce: known.nonce,
             }
@@ -95,7 +95,7 @@ impl Machine {
     fn check_format(&self, wishes: MatchOptions<'_>, path: &String, number: u32) {
         assert_eq!(
             self.disks[path],
-            Finding::Empty,
+            DirContents::Empty,
             "only an empty directory that exists is written"
         );
         assert!(wishes.given.contains(path) && number > self.record.last_number);
@@ -166,7 +166,7 @@ impl Machine {
 
 fn run(steps: Vec<Step>) {
     let disks = (0..PATHS + 2)
-        .map(|place| (path(place), Finding::Empty))
+        .map(|place| (path(place), DirContents::Empty))
         .collect();
     let mut machine = Machine {
         disks,
@@ -184,10 +184,10 @@ fn run(steps: Vec<Step>) {
                 disks.insert(path(other), first);
             }
             Step::Copy(from, to) => drop(disks.insert(path(to), disks[&path(from)].clone())),
-            Step::Wipe(place) => drop(disks.insert(path(place), Finding::Empty)),
-            Step::Delete(place) => drop(disks.insert(path(place), Finding::Absent)),
+            Step::Wipe(place) => drop(disks.insert(path(place), DirContents::Empty)),
+            Step::Delete(place) => drop(disks.insert(path(place), DirContents::Absent)),
             Step::Spoil(place) => {
-                drop(disks.insert(path(place), Finding::Unusable("spoilt".to_owned())))
+                drop(disks.insert(path(place), DirContents::Unusable("spoilt".to_owned())))
             }
             Step::Remove(number) => removed.extend(
                 machine
