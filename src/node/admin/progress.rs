@@ -385,6 +385,7 @@ fn is_any_step_running(admin: &Admin, status: &Status) -> bool {
             .any(|job| job.is_busy && is_planned(job.name))
 }
 
+/// Starts or cancels the scrub if the request asks for that, and reports the progress of each node.
 pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<ScrubReport> {
     admin.wait_for_start().await?;
 
@@ -412,28 +413,10 @@ pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<Scrub
             .cloned()
             .unwrap_or_default();
         let mut node = node_scrub(member, &record, settings.scrub_request);
-
-        match status
-            .of(member)
-            .and_then(|report| report.metadata.as_ref())
-        {
-            Some(metadata) => {
-                node.finished &= metadata.scrub_request >= settings.scrub_request;
-                node.inconsistency.clone_from(&metadata.inconsistency);
-                node.rebuilds = metadata.rebuilds;
-                node.damaged_copies = metadata.damaged_copies;
-            }
-            None => node.finished = false,
-        }
+        add_metadata_check(&mut node, &status, member, settings.scrub_request);
 
         if node.reachable {
-            let unread_fraction = 1.0 - node.fraction;
-            for drive in &member.drives {
-                unread_shards += BlobCount {
-                    blobs: (drive.shards as f64 * unread_fraction) as u64,
-                    bytes: (drive.used_bytes as f64 * unread_fraction) as u64,
-                };
-            }
+            unread_shards += estimate_unread(member, node.fraction);
         }
         nodes.push(node);
     }
@@ -467,6 +450,7 @@ pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<Scrub
     })
 }
 
+/// Reports how far a member has read its shards for the scrub with the number `request`.
 fn node_scrub(member: &Member, record: &ScrubRecord, request: u64) -> NodeScrub {
     let finished = record.finished_request >= request;
     let (findings, fraction) = if finished {
@@ -491,4 +475,34 @@ fn node_scrub(member: &Member, record: &ScrubRecord, request: u64) -> NodeScrub 
         rebuilds: 0,
         damaged_copies: 0,
     }
+}
+
+/// Adds the result of checking a member's metadata, which is part of the scrub. The member has not finished until it
+/// has reported that check for the scrub with the number `request`.
+fn add_metadata_check(node: &mut NodeScrub, status: &Status, member: &Member, request: u64) {
+    match status
+        .of(member)
+        .and_then(|report| report.metadata.as_ref())
+    {
+        Some(metadata) => {
+            node.finished &= metadata.scrub_request >= request;
+            node.inconsistency.clone_from(&metadata.inconsistency);
+            node.rebuilds = metadata.rebuilds;
+            node.damaged_copies = metadata.damaged_copies;
+        }
+        None => node.finished = false,
+    }
+}
+
+/// Estimates the shards that a member has yet to read, once it has read this fraction of them.
+fn estimate_unread(member: &Member, read_fraction: f64) -> BlobCount {
+    let unread_fraction = 1.0 - read_fraction;
+    let mut unread = BlobCount::default();
+    for drive in &member.drives {
+        unread += BlobCount {
+            blobs: (drive.shards as f64 * unread_fraction) as u64,
+            bytes: (drive.used_bytes as f64 * unread_fraction) as u64,
+        };
+    }
+    unread
 }

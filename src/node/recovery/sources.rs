@@ -263,6 +263,7 @@ impl Builder<'_> {
         // Build the other timelines too, so that the operator can see what each holds.
         let mut others = Vec::new();
         for (head, members) in &groups {
+            // Skip the chosen log, any log that a longer one contains, and any log that is listed already.
             let is_continued =
                 |(other, _): &(&LogTip, _)| other.contains(head) && !head.contains(other);
             let is_listed = |other: &OtherTimeline| other.id == head.id();

@@ -254,9 +254,9 @@ impl PeerPool {
     /// counts as a duplicate.
     fn is_duplicate(&self, member: u16, nonce: u64, last_seen: &LastSeen) -> bool {
         let connected = self.handshakes.nonces.borrow().get(&member).copied();
-        let is_another =
-            connected.is_some_and(|connected| ![0, connected, last_seen.nonce].contains(&nonce));
-        is_another && self.raft_links.link(member).is_some()
+        let is_other_process = connected.is_some_and(|connected| connected != nonce);
+        let is_exempt = nonce == 0 || nonce == last_seen.nonce;
+        is_other_process && !is_exempt && self.raft_links.link(member).is_some()
     }
 
     /// Records the nonce of a member's process, and closes the Raft link to any other process of that member.

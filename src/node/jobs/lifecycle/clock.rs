@@ -5,7 +5,8 @@ use engine::io::Instant;
 use raft::limits::LIFECYCLE_DAY_MS;
 use raft::state::record::{ClockRecord, ClockSpan};
 
-/// The clock has jumped if it differs from the expected time by more than this, milliseconds.
+/// The clock has jumped if it differs from the expected time by more than this, milliseconds. The smaller value is for
+/// test builds, which shorten the lifecycle day.
 const JUMP_MS: u64 = if LIFECYCLE_DAY_MS < 86_400_000 {
     2000
 } else {

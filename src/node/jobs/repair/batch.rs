@@ -13,8 +13,7 @@ use engine::io::Instant;
 use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::plan::Action;
 
-use super::{BYTES_PER_PERMIT, Load, step};
-use crate::limits::REPAIR_CONCURRENCY;
+use super::{BATCH_PERMITS_MAX, BYTES_PER_PERMIT, Load, step};
 
 /// A small blob is in memory several times during its step, so its size is multiplied by this factor. The largest small
 /// blob then takes a whole permit.
@@ -49,7 +48,7 @@ impl Batching {
         action: &Action,
         sizes_bytes: impl Iterator<Item = u64>,
     ) -> (usize, Load) {
-        let batch_weight_bytes = REPAIR_CONCURRENCY.div_ceil(4) as u64 * BYTES_PER_PERMIT;
+        let batch_weight_bytes = BATCH_PERMITS_MAX as u64 * BYTES_PER_PERMIT;
         let least_weight_bytes = BYTES_PER_PERMIT / self.blobs_per_permit.get();
         let mut count = 0;
         let mut load = Load {

@@ -53,8 +53,10 @@ use crate::telemetry::stats::{JobProgress, REPAIR_JOB};
 
 /// After this long, the job makes a new plan before it starts another blob, because more urgent work may have appeared.
 const PLAN_LIFETIME: Duration = Duration::from_secs(5);
-/// A blob takes one of the [`REPAIR_CONCURRENCY`] permits per this many bytes, but at most a quarter of all permits.
+/// A blob takes one of the [`REPAIR_CONCURRENCY`] permits per this many bytes, but at most [`BATCH_PERMITS_MAX`].
 const BYTES_PER_PERMIT: u64 = 512 << 10;
+/// The most permits that one blob or one batch takes: a quarter of all permits.
+const BATCH_PERMITS_MAX: usize = REPAIR_CONCURRENCY.div_ceil(4);
 
 /// The repair job of one core.
 pub struct Repair {
@@ -493,7 +495,7 @@ impl Repairer {
     /// Acquires the permits for this weight. Returns `None` if a wait exceeds [`PLAN_LIFETIME`].
     async fn acquire_permits(&self, weight_bytes: u64, urgency: Urgency) -> Option<Admission> {
         let weight = usize::try_from(weight_bytes.div_ceil(BYTES_PER_PERMIT)).unwrap_or(usize::MAX);
-        let weight = weight.min(REPAIR_CONCURRENCY.div_ceil(4));
+        let weight = weight.min(BATCH_PERMITS_MAX);
 
         let low_priority_permit = if urgency.is_low_priority {
             Some(
