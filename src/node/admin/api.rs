@@ -528,7 +528,8 @@ async fn timed_out<O: Operation>(admin: &Admin, level: Level) -> RpcError {
     if level == Level::Observe {
         return ErrorCode::Unavailable.with(format!("{problem}: try again"));
     }
-    // The error tells the operator to check the result, so no command may take effect after it.
+    // The error tells the operator to check the result. That check is reliable only if no command of the operation can
+    // take effect afterwards.
     admin.metadata.abandon_commands().await;
 
     let command = match O::NAME {

@@ -31,7 +31,7 @@ pub const EXAMINATION_TIME: Duration = Duration::from_secs(5);
 pub struct Dependents {
     /// The number and size of the blobs.
     pub count: BlobCount,
-    /// The blobs in `count` whose damaged shards there was no time to read. These blobs may in fact survive.
+    /// The blobs in `count` whose damaged shards could not be read, or not in time. These blobs may in fact survive.
     pub unexamined: BlobCount,
     /// The blobs that need the drives if damaged shards are treated as missing.
     pub at_risk: BlobCount,
@@ -127,7 +127,7 @@ pub async fn find(
     leaving: impl Fn(DriveId) -> bool,
     available: impl Fn(DriveId) -> bool,
 ) -> RpcResult<Dependents> {
-    // A drive that was added a moment ago exists, although it is not `available` yet.
+    // Ask the current layout, because the caller's `available` does not know a drive that was added a moment ago.
     let exists = |drive| admin.peers.cluster.layout().position(drive).is_some();
 
     let mut dependents = Dependents::default();
@@ -141,7 +141,8 @@ pub async fn find(
 
         dependents.at_risk += blobs;
         let stays = |drive| !leaving(drive) && exists(drive);
-        // Damaged shards count too, because their intact stripes are sources.
+        // Find the absent nodes whose return could make the group readable. Count damaged shards too, because their
+        // intact blocks can still be used.
         let holders = group.drives.iter().copied().filter(|drive| stays(*drive));
         if holders.clone().count() >= group.profile.k.into() {
             let absent = holders.filter(|drive| !available(*drive));

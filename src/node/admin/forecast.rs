@@ -13,7 +13,8 @@ use crate::health::{Links, bad_links, count_badly_linked, faulty_links};
 
 /// The cluster without the nodes that fail.
 pub struct Forecast<'a> {
-    /// One entry for each set of voters. Each set needs a quorum.
+    /// One entry for each set of voters. There are two sets while the voters are being changed, and each needs a
+    /// quorum.
     pub electorates: Vec<Electorate<'a>>,
     /// The remaining links that are faulty, or that are down between two nodes whose shards count.
     pub bad_links: Links<'a>,
@@ -89,8 +90,8 @@ pub fn without<'a>(
 ) -> Forecast<'a> {
     let remains = |member: &&Member| !fails(member);
     let remaining: Vec<&Member> = status.members.iter().filter(remains).collect();
-    // A node that is draining or out may be down. While it is up, its shards count, so the other
-    // nodes must be able to reach it.
+    // The *holders* are the nodes whose shards count. A node that is draining or out may be down without harm. While it
+    // is up, however, it is a holder, so the other nodes must be able to reach it.
     let holders: Vec<&Member> = status.shard_holders().filter(remains).collect();
 
     let mut risks = Vec::new();

@@ -51,7 +51,7 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
     if let Some(text) = &candidate.replaces {
         admin.metadata.read_barrier().await?;
         let replaced = admin.member(text);
-        // An unknown name is reported only after the token has been checked.
+        // Report an unknown name only after the token has been checked. Until then, use an id that no member has.
         join.replaces = Some(
             replaced
                 .as_ref()
@@ -65,8 +65,8 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
             return Err(refusal_error(admin, refusal, &candidate.name));
         }
 
-        // A retry after a lost response replaces nothing, although the name may now match the
-        // candidate itself.
+        // If the candidate is a member already, this is a retry after a lost response. It replaces nothing, although
+        // the name in `replaces` may now match the candidate itself.
         let is_retry = admin
             .metadata
             .members()

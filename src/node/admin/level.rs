@@ -1,8 +1,8 @@
 //! The levels of admin operations, and of their callers.
 //!
-//! Object Lock applies even to the root credential, so no S3 credential may reach an operation that
-//! can destroy stored data, by itself or together with other calls. The table in [`super::api`]
-//! assigns the levels, and its dispatch enforces them.
+//! Object Lock applies even to the root credential. An S3 credential must therefore not reach any operation that can
+//! destroy stored data, either by itself or together with other calls, because that would bypass the lock. The table in
+//! [`super::api`] assigns the levels, and its dispatch enforces them.
 
 use std::fmt;
 use std::rc::Rc;

@@ -1,7 +1,17 @@
 //! Administration of a running node.
 //!
-//! [`api`] declares the operations, `Admin` runs them on the Raft core (core 0), and the CLI calls
-//! them over the cluster port or the admin port. Every decision is made here, so the CLI only prints, asks and polls.
+//! [`api`] declares the operations, `Admin` runs them on the Raft core (core 0), and the CLI calls them over the
+//! cluster port or the admin port. Every decision is made here, so the CLI only prints, asks and polls.
+//!
+//! Terms that many operations use:
+//! - The *layout* is the list of drives with their roles, classes and failure domains. The *topology* is the layout
+//!   together with the current condition of each drive.
+//! - A *group* is a placement group: all blobs with the same partition, profile, drives and known damage. The *census*
+//!   counts the blobs of each group in memory.
+//! - A drive is *verified* once its inventory has recorded which of its shards are missing.
+//! - A *read barrier* waits until this node has applied every command that was committed before the barrier began.
+//! - A command's *authority* lists the records that permitted it, such as the caller's key. *Apply*, the execution of
+//!   the committed command, checks that those records are unchanged.
 
 pub mod api;
 mod audit;
@@ -145,8 +155,8 @@ impl Admin {
     /// Returns the topology, after waiting until the census includes every change that was acknowledged before the
     /// topology was taken.
     ///
-    /// The order matters. A drive commits the list of its missing shards before it reports itself
-    /// as verified, so only a barrier after that report is sure to include the list.
+    /// The order matters. A drive commits the list of its missing shards before it reports itself as verified. If the
+    /// barrier came first, the topology could show a drive as verified while the census did not have that list yet.
     async fn current_topology(&self) -> RpcResult<Topology> {
         loop {
             let topology = self.peers.cluster.topology();
@@ -171,8 +181,9 @@ impl Admin {
     /// through this function, except those on a bucket, whose authority also includes the version of the bucket's
     /// policy.
     ///
-    /// An operation can wait for seconds before it commits. Apply therefore returns the command unapplied if the
-    /// caller's records have changed, as it does for the write of an S3 request. The caller is then checked again.
+    /// An operation can wait for seconds before it commits, and its caller's key may be changed or revoked in that
+    /// time. Apply then returns the command unapplied, as it does for the write of an S3 request. The caller is checked
+    /// again, and the command is repeated.
     async fn commit(&self, mut command: CommandKind) -> RpcResult<Outcome> {
         let Some(authorise) = &self.authorise else {
             return match self.commit_once(command).await? {

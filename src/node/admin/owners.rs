@@ -1,5 +1,5 @@
-//! Describes the owners of a blob. An S3 copy and a rewind share the blobs of their source, so a blob can have several
-//! owners.
+//! Describes the *owners* of a blob: the rows that refer to it. An S3 copy and a rewind share the blobs of their
+//! source, so a blob can have several owners.
 
 use engine::io::spawn;
 use raft::Metadata;

@@ -26,8 +26,8 @@ where
     ask_peers_since::<O>(admin, request, 0).await
 }
 
-/// Like [`ask_peers`], for an operation that was added in `generation`. A member with an older binary is not queried,
-/// and is reported as missing.
+/// Sends a request to all other members concurrently, for an operation that was added in `generation`. A member with an
+/// older binary is not queried, and is reported as missing.
 pub(super) async fn ask_peers_since<O: ProtobufOperation>(
     admin: &Admin,
     request: &O::Request,

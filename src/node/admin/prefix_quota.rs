@@ -208,6 +208,8 @@ fn parse(text: &str) -> RpcResult<QuotaPrefix> {
     )))
 }
 
+/// Whether any valid bucket name begins with `start`. A name needs at least three characters and must end with a letter
+/// or a digit, so up to three letters are appended.
 fn can_begin_bucket_name(start: &str) -> bool {
     let endings = ["", "a", "aa", "aaa"];
     let mut names = endings.iter().map(|ending| format!("{start}{ending}"));

@@ -154,7 +154,8 @@ impl SettlingMonitor {
     }
 
     /// Whether this node must fail the check while its link to `member` does not work. A node that has not settled yet
-    /// is responsible for all its links. After that, only one end of each link is responsible, and never the leader.
+    /// is responsible for all its links. After that, only one end of each link is responsible: the follower on a link
+    /// to the leader, and otherwise the member with the higher number.
     fn is_responsible_for_link(&self, member: &Member, leader: &Member) -> bool {
         let own_number = self.admin.peers.number();
         if member.number == own_number || !member.record.is_counted() {
@@ -284,7 +285,8 @@ impl SettlingMonitor {
     fn is_still_valid(&self, scan: &Scan, running: &BTreeSet<u16>) -> bool {
         let topology = self.admin.peers.cluster.topology();
 
-        // The published redundancy is a second old. Relying on it may delay the start of a wait, but must never end a
+        // Skip the scan if the published redundancy shows that a node can fail. That figure is a second old, so it is
+        // used only to confirm that there is still no obstacle. It may delay the start of a wait, but never ends a
         // wait.
         let tolerance = self.admin.monitoring.stats.redundancy().tolerance;
         let tolerates_a_node = tolerance.is_none_or(|tolerance| tolerance.nodes > 0);

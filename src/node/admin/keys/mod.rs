@@ -239,7 +239,7 @@ pub(super) async fn change_key(
     commit_change(admin, name, old, new.as_ref(), revoked).await
 }
 
-/// Like [`change_key`], but the caller supplies the fingerprints of the credentials to remember as revoked.
+/// Commits the change of one key. `revoked` holds the fingerprints of the credentials to remember as revoked.
 pub(super) async fn commit_change(
     admin: &Admin,
     name: &str,
@@ -594,8 +594,9 @@ pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyR
     let mut key = KeyRecord::clone(&old);
     apply_request(admin, request, &mut key).await?;
 
-    // If the role's trust narrows, end all its sessions. A session does not record why it was admitted, so it would
-    // otherwise get rights that are now meant for other identities.
+    // If the role now trusts fewer identities, end all its sessions, by replacing the role's internal credentials. A
+    // session does not record why it was admitted, so it would otherwise get rights that are now meant for other
+    // identities.
     let ends_sessions = match (&old.web_identity, &key.web_identity) {
         (Some(before), Some(after)) => !trusts_all_of(after, before),
         _ => false,
@@ -644,8 +645,8 @@ fn trusts_all_of(after: &WebIdentity, before: &WebIdentity) -> bool {
         rules.peek().is_some() && rules.all(|rule| after.claims.contains(rule))
     };
 
-    // Fetched issuer keys change without an update, so only static keys are compared. An operator who removes a static
-    // key may know that it has leaked.
+    // Fetched issuer keys change without an update, so only static keys are compared. Removing a static key counts as
+    // narrowing the trust, because the operator may know that the key has leaked.
     let keeps_keys = !after.is_static || web_identity::has_all_keys(&after.jwks, &before.jwks);
 
     after.issuer == before.issuer

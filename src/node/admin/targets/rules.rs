@@ -152,7 +152,8 @@ pub(in crate::admin) async fn list(admin: &Admin, request: RulesRequest) -> RpcR
     })
 }
 
-/// Commits a steering command for each consumer. A consumer that has been removed in the meantime is skipped.
+/// Commits an operator's instruction, `steering`, for each consumer. A consumer that has been removed in the meantime
+/// is skipped.
 async fn steer(admin: &Admin, consumers: &[ConsumerState], steering: Steering) -> RpcResult<()> {
     for state in consumers {
         let command = SteerConsumer {
@@ -173,8 +174,8 @@ pub(in crate::admin) async fn acknowledge(
 ) -> RpcResult<GapReport> {
     let mut consumers = select(admin, request.bucket.as_deref(), Some(&request.target)).await?;
 
-    // Refuse while a gap is still growing. It would be reported again immediately, and the receiver cannot yet have
-    // made up for all of it.
+    // Refuse while a rule is still missing further changes. The warning would return immediately, and the receiver
+    // cannot have made up for those changes yet.
     if let Some(state) = consumers
         .iter()
         .find(|state| state.missed() > state.record.progress.missed)

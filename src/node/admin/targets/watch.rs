@@ -190,6 +190,7 @@ async fn read_page(admin: &Admin, bucket: &str, position: Sequencer) -> RpcResul
     )))
 }
 
+/// Keeps the bucket's change log enabled, so that a cursor stays valid for at least [`RESUME_WINDOW`].
 async fn renew_lease(admin: &Admin, bucket: &str) -> RpcResult<()> {
     let command = WatchBucket {
         bucket: bucket.to_owned(),

@@ -406,7 +406,8 @@ async fn propose_undrain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
         });
     }
 
-    // An extra node can widen the profile, so that more shards share a zone or a host.
+    // Even an undrain can need consent. An extra node can widen the profile, so that more shards share a zone or a
+    // host.
     if tolerance.is_reduction() {
         report.question = format!("Undrain {}?", report.name);
     }
@@ -460,8 +461,8 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
         }
 
         if lost.count.blobs <= request.accepted_loss {
-            // The state machine cannot read shards, so its count includes the blobs that were found here to survive.
-            // Raise the accepted loss to match.
+            // Apply cannot read damaged shards, so it also counts as lost the blobs that were just read and found to
+            // survive. Raise the accepted loss to apply's count, or it would reject the command.
             command.accepted_loss = request.accepted_loss.max(lost.at_risk.blobs);
         }
 

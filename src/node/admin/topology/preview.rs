@@ -21,9 +21,9 @@ pub struct ToleranceChange {
 }
 
 impl ToleranceChange {
-    /// Compares two layouts. If the tolerance drops only once the drives that are out have
-    /// returned, returns that later change instead: an outage must not hide the permanent loss of a
-    /// failure domain.
+    /// Compares two layouts. Drives that are out may already have lowered the tolerance, and so hide that the change
+    /// lowers it permanently. If the tolerance drops only once those drives have returned, returns that later change
+    /// instead.
     pub fn between(before: &Rc<Layout>, after: &Rc<Layout>) -> ToleranceChange {
         let now = ToleranceChange::of(before.clone(), after.clone());
         let later = ToleranceChange::of(without_outages(before), without_outages(after));
@@ -154,7 +154,7 @@ fn count_nodes(layout: &Layout) -> usize {
 pub struct Forecast {
     /// The new layout, in which all drives work unless they are out.
     healthy: Topology,
-    /// Like `healthy`, but drives without room for the current step are marked full.
+    /// The new layout, in which the drives without room for the current step are marked full.
     limited: Topology,
     /// The new layout once the drives that are out have returned.
     restored: Topology,

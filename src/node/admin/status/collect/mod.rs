@@ -61,7 +61,7 @@ pub fn local(admin: &Admin) -> Status {
     )
 }
 
-/// Like [`local`], plus the report of each peer that responds in time.
+/// Returns the report, with the report of each peer that responds in time. Its counts are about a second old.
 pub async fn with_peers(admin: &Admin) -> Status {
     let reports = ask_peers(admin).await;
     build(
@@ -73,8 +73,8 @@ pub async fn with_peers(admin: &Admin) -> Status {
     )
 }
 
-/// Like [`with_peers`], with counts that include every acknowledged change if a quorum responds in
-/// time.
+/// Returns the report, with the report of each peer that responds in time. If a quorum responds in time, its counts
+/// include every acknowledged change.
 pub async fn with_current_counts(admin: &Admin) -> Status {
     let current = async {
         if !admin.start.is_open() {
