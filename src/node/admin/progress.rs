@@ -218,8 +218,8 @@ pub(super) async fn removal(admin: &Admin, target: Target) -> RpcResult<Progress
     let mut progress = Progress::new(state, BlobCount::default());
     if state == ProgressState::Running {
         progress.obstacle =
-            "the node needs a quorum of the other voters to give up its vote: start the voters \
-             that are down"
+            "the node has not given up its vote yet: if `hamster status` shows voters that are down, \
+             start them"
                 .to_owned();
     }
     Ok(progress)
@@ -288,8 +288,8 @@ async fn check_optimize(admin: &Admin, joining: Option<String>) -> RpcResult<()>
     let mut reasons = Vec::new();
     if let Some(name) = joining {
         reasons.push(format!(
-            "{name} has joined but is not serving yet, and may change the profile: repeat this command \
-             when `hamster status` shows it as active"
+            "{name} has joined but is not serving yet, and may change the profile. Either wait until \
+             `hamster status` shows it as active, or confirm that you want to optimize now"
         ));
     }
     if weakened.blobs > 0 {

@@ -287,9 +287,9 @@ pub fn form(
     };
 
     responder.is_stopped.store(true, Ordering::Release);
-    listener_thread
-        .join()
-        .map_err(|_| Error::failed("the thread that answers the peers has failed"))?;
+    listener_thread.join().map_err(|_| {
+        Error::failed("the thread that answers the peers has panicked: start the node again")
+    })?;
     formed
 }
 

@@ -56,7 +56,7 @@ impl Ca {
         let pair = key_pair()?;
         let certificate = ca_params(cluster, &pair)
             .self_signed(&pair)
-            .map_err(|error| certificate_error(&error))?;
+            .map_err(|error| cannot("create the CA's certificate", &error))?;
         Ca::new(&certificate.pem(), &Zeroizing::new(pair.serialize_pem()))
     }
 
@@ -95,7 +95,7 @@ impl Ca {
     pub fn certify(&self, node: NodeId, key: &impl PublicKeyData) -> Result<String> {
         let certificate = node_params(node)?.signed_by(key, &self.issuer);
         Ok(certificate
-            .map_err(|error| certificate_error(&error))?
+            .map_err(|error| cannot("create a node's certificate", &error))?
             .pem())
     }
 
@@ -104,7 +104,7 @@ impl Ca {
         self.issuer
             .key()
             .sign(message)
-            .map_err(|error| certificate_error(&error))
+            .map_err(|error| cannot("sign with the CA's key", &error))
     }
 
     /// Whether `signature` is this CA's signature of `message`.
@@ -132,7 +132,7 @@ impl Identity {
     pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>> {
         self.key_pair()?
             .sign(message)
-            .map_err(|error| certificate_error(&error))
+            .map_err(|error| cannot("sign with the node's key", &error))
     }
 }
 
@@ -184,10 +184,10 @@ pub fn new_key() -> Result<Zeroizing<String>> {
 pub fn signing_request(key: &str) -> Result<Vec<u8>> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
-    let key = KeyPair::from_pem(key).map_err(|error| certificate_error(&error))?;
+    let key = KeyPair::from_pem(key).map_err(|error| cannot("parse the node's key", &error))?;
     Ok(params
         .serialize_request(&key)
-        .map_err(|error| certificate_error(&error))?
+        .map_err(|error| cannot("create a certificate signing request", &error))?
         .der()
         .to_vec())
 }
@@ -279,7 +279,7 @@ fn node_params(node: NodeId) -> Result<CertificateParams> {
     let name = node
         .to_string()
         .try_into()
-        .map_err(|error| certificate_error(&error))?;
+        .map_err(|error| cannot("put the node's id into a certificate", &error))?;
     params.subject_alt_names = vec![SanType::DnsName(name)];
 
     params.use_authority_key_identifier_extension = true;
@@ -303,7 +303,7 @@ fn key_pair() -> Result<KeyPair> {
     der[..16].copy_from_slice(&HEAD);
     engine::io::fill_random(&mut der[16..]);
     KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(&der[..]), &PKCS_ED25519)
-        .map_err(|error| certificate_error(&error))
+        .map_err(|error| cannot("generate a key", &error))
 }
 
 /// Sets a validity of 100 years. It begins before Hamster's first release, so that no correct clock shows an earlier
@@ -313,6 +313,6 @@ fn set_validity(params: &mut CertificateParams) {
     params.not_after = date_time_ymd(2125, 1, 1);
 }
 
-fn certificate_error(error: &rcgen::Error) -> Error {
-    Error::failed(format!("cannot create a certificate: {error}"))
+fn cannot(operation: &str, error: &rcgen::Error) -> Error {
+    Error::failed(format!("cannot {operation}: {error}"))
 }

@@ -144,7 +144,8 @@ impl DriveInventory {
         let strays = findings.strays + self.drive.mark_duplicates().await?;
         if strays > self.strays {
             let drive = self.drive.id();
-            tracing::error!(%drive, shards = strays, "shards lie in the wrong store of a drive; they are kept");
+            tracing::error!(%drive, shards = strays, "shards lie in the wrong core-NN directory of \
+                 a drive; they are kept");
         }
 
         self.has_stale_marks |= !findings.has_unmarked && strays < self.strays;

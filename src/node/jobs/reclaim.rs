@@ -49,7 +49,7 @@ async fn delete_from(drive: LocalDrive, shards: Vec<(Partition, DataId)>) -> boo
         return true;
     };
 
-    tracing::warn!(drive = %drive.id(), %error, "cannot delete released shards");
+    tracing::warn!(drive = %drive.id(), %error, "cannot delete released shards, and will try again later");
     let is_faulty = drive.disk().fault().is_some() || drive.shared().is_gone();
     if is_faulty {
         drive.disk().note_orphans();

@@ -97,7 +97,7 @@ async fn commit(admin: &Admin, change: ChangeTarget) -> RpcResult<()> {
         Outcome::TargetRefused(TargetRefusal::InUse) => format!(
             "rules use the target {name}: `hamster target show {name}` lists them. Remove them \
              from their buckets. A removed rule disappears a few seconds after its notifications \
-             have been delivered or discarded and its gaps acknowledged"
+             have been delivered or discarded, and any changes that it missed have been acknowledged"
         ),
         Outcome::TargetRefused(TargetRefusal::TooManyTargets) => {
             format!("the cluster has {TARGETS_MAX} targets, which is the limit: remove one")

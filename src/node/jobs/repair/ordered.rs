@@ -1,8 +1,8 @@
 //! Starts the moves that read from a hard drive in the order of their shards on the disk.
 //!
 //! The moves of equal urgency that read the same hard drive form a queue, which is kept across plans. The queue sorts
-//! their shards one [`ShardWindow`] at a time. Neighbouring small shards are then read together, and large shards are read
-//! one after the other.
+//! their shards one [`ShardWindow`] at a time. Neighbouring small shards are then read together, and large shards are
+//! read one after the other.
 //!
 //! A queue only suggests an order. Each blob's record is read when its turn comes, and its step comes from the current
 //! plan. If a queue misses a blob, the blob stays in its group, and a later plan begins a new queue for that group.
