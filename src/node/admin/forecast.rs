@@ -13,8 +13,7 @@ use crate::health::{Links, bad_links, count_badly_linked, faulty_links};
 
 /// The cluster without the nodes that fail.
 pub struct Forecast<'a> {
-    /// One entry for each set of voters. There are two sets while the voters are being changed, and each needs a
-    /// quorum.
+    /// One entry for each set of voters. The sets differ while the voters are being changed, and each needs a quorum.
     pub electorates: Vec<Electorate<'a>>,
     /// The remaining links that are faulty, or that are down between two nodes whose shards count.
     pub bad_links: Links<'a>,
