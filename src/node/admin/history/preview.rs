@@ -196,10 +196,10 @@ impl RewindPreview {
         let mut hazards = bucket.hazards(&rewind.prefix);
         let window_start_s = rewind.to_s.saturating_sub(bucket.history_window_s);
 
-        // An attacker changes the settings before the first delete, and therefore before the time that the operator
-        // chooses. So an earlier change is suspect too, with two exceptions. A change that is older than the objects is
-        // not suspect. Nor is a change from more than a whole window before the chosen time, except of Object Lock,
-        // which cannot be undone.
+        // A change after the chosen time is always suspect. But an attacker changes the settings before the first
+        // delete, and so before the time that the operator chooses. An earlier change is therefore suspect too, if:
+        // - it is newer than the oldest restored object, and
+        // - it was made within one window before the chosen time, or concerns Object Lock, which cannot be undone.
         let is_suspect = |change: &&SettingChange| {
             let changed_s = change.changed_ms / 1000;
             let is_newer_than_objects = totals
@@ -289,6 +289,7 @@ impl RewindPreview {
                  until you raise the limit with `hamster history {name} --limit`, or the history has shrunk"
             ));
         } else if rewind.caller.is_some() {
+            // A rewind has a caller only once all nodes are upgraded. Until then, the limit applies on a node too.
             self.obstacles.push(format!(
                 "{problem}. Run `hamster rewind` on a node's machine, with --data-dir, where the \
                  limit does not apply"

@@ -43,8 +43,9 @@ pub(super) async fn ended_by(
         return Vec::new();
     }
 
-    // Skip the service accounts that users create for themselves. No script chooses their access key ids, and a user
-    // must not be able to evict other fingerprints.
+    // Skip the service accounts that users create for themselves. No script chooses their access key ids, so no script
+    // can bring them back. The number of fingerprints is also limited, and a user must not be able to evict the others
+    // by removing many accounts.
     if old.minio.as_ref().is_some_and(|it| it.is_self_made) {
         return Vec::new();
     }

@@ -1,5 +1,6 @@
-//! Decides who may enable a disabled key again. A key remembers the strongest [`Lockout`] that was requested for it,
-//! and only a caller who could have requested that lockout can lift it. This module does no I/O.
+//! Decides who may enable a disabled key again. A [*lockout*](Lockout) records who has disabled a key. A key remembers
+//! the strongest lockout that was requested for it, and only a caller who could have requested that lockout can lift
+//! it. This module does no I/O.
 
 use raft::state::record::{KeyRecord, Lockout, MinioAccount};
 
@@ -56,7 +57,8 @@ pub(super) fn restrict_to_user(account: &mut KeyRecord, user: &KeyRecord) {
     account.expires_ms = account.expires_ms.into_iter().chain(user.expires_ms).min();
 }
 
-/// Like [`restrict_to_user`], but also enables an account that was disabled only because its user was.
+/// Restricts a service account as [`restrict_to_user`] does, and enables an account that was disabled only because its
+/// user was.
 pub(super) fn follow_user(account: &mut KeyRecord, user: &KeyRecord) {
     if of(account) == Some(Lockout::WithUser) {
         set(account, None);

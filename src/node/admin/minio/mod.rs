@@ -53,8 +53,8 @@ fn refused(why: String) -> RpcError {
 
 /// Fails if the new credentials for the key `name` were revoked or replaced earlier.
 async fn refuse_revoked(admin: &Admin, name: &str, credentials: &Credentials) -> RpcResult<()> {
-    // Reviving takes two steps, because `mc admin` has no flag for it, and would not manage a key that `key import`
-    // creates.
+    // To use revoked credentials again, the operator needs two steps. `mc admin` has no flag like `--revive`, and would
+    // not manage a key that `hamster key import --revive` creates.
     let revival = format!(
         "in two steps: repeat this command with a temporary secret, and then give the old secret \
          to `hamster key import {name} --access-key-id {} --revive`",

@@ -1,4 +1,5 @@
-//! One request of `mc admin`: its caller, its parameters, its body, and the forms of its response.
+//! One request of `mc admin`: its caller, its parameters, its body, and the forms of its response. A [`Session`] lasts
+//! for that one request, and has nothing to do with the sessions of STS or of the console.
 
 use std::time::Duration;
 

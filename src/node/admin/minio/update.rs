@@ -1,4 +1,5 @@
-//! Keeps the keys of `mc admin` in step with the named policies, and each service account in step with its user.
+//! Keeps the keys of `mc admin` in step with the named policies, and each service account in step with its user. To
+//! *translate* is to compute a key's permissions from its MinIO policies.
 //!
 //! - A service account is stored only if its user has not changed since the account was derived from the user. An
 //!   account that is created or edited during a change of its user therefore either has the new limits, or already
