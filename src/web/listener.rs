@@ -38,7 +38,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const TLS_HANDSHAKE: u8 = 0x16;
 /// The pause before peeking again at a PROXY header that has only partly arrived.
 const PEEK_INTERVAL: Duration = Duration::from_millis(10);
-/// The fingerprint of the connections that have sent something, but no complete request head.
+/// The [`fingerprint`] that groups the connections that have sent something, but no complete request head.
 const BEGUN: u64 = 1;
 
 /// The connection of a request.

@@ -17,8 +17,8 @@
 //! This thread makes no decisions about the cluster: core 0 verifies credentials and runs operations, and the cores
 //! serve the S3 requests. If TLS is on, plain HTTP can still reach the metrics and the health checks, but nothing else.
 //!
-//! The optional metrics port serves only the paths above the `--s3-health` row, in plain HTTP. It has its own thread
-//! and connection limits.
+//! The optional metrics port serves only the metrics, the runbooks and the paths under `/health/`, in plain HTTP. It
+//! has its own thread and connection limits.
 
 mod api;
 mod assets;

@@ -206,7 +206,7 @@ pub(crate) fn parse_expiry(text: &str) -> std::result::Result<u64, &'static str>
     let time_ms =
         parse_iso8601_ms(text.as_bytes()).or_else(|| parse_iso8601_ms(midnight.as_bytes()));
     match time_ms {
-        // 0 would mean never.
+        // Return at least 1, because 0 means that the key never expires.
         Some(time_ms) => Ok(time_ms.max(1)),
         None => Err("expected a duration such as 90d, a date such as 2030-01-31, or never"),
     }

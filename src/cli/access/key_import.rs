@@ -150,7 +150,8 @@ pub fn run(remote: &Remote, flags: &Flags, out: Out<'_>) -> Result<()> {
         let account = importer.import(account);
         let has_failed = account.outcome == Outcome::Failed;
         report.accounts.push(account);
-        // Stop if the cluster no longer responds, because each further account would wait for its own timeout.
+        // Stop if the cluster no longer responds, because each further account would wait for its own timeout. The
+        // listing serves only as a probe: "~" sorts after all names, so its page is empty.
         if has_failed && let Err(error) = key::keys_after(remote, "~") {
             outage = Some(error);
             break;
@@ -281,6 +282,7 @@ impl KeyImporter<'_> {
         Ok(())
     }
 
+    /// Creates the key of an account, or replaces it with `--replace`. A dry run makes only the checks.
     fn store(&self, name: &str, id: &str, plan: &PlannedKey) -> Result<Outcome> {
         validate(id, plan)?;
         let outcome = match self.existing.get(name) {
@@ -305,6 +307,9 @@ impl KeyImporter<'_> {
         };
 
         let mut request = request(name, id, plan, self.flags.revive);
+
+        // Replacing a key revokes its credentials. If the new key has the same credentials, it must therefore revive
+        // them.
         if outcome == Outcome::Replaced {
             request.revive |= self.check_replacement(&request)?;
         }

@@ -36,7 +36,13 @@ fn closed_policy(bucket: &str) -> String {
     json!({"Statement": {"Effect": "Deny", "Principal": "*", "Action": "s3:*", "Resource": resources}}).to_string()
 }
 
-/// Adds the steps that give a bucket its declared policy and public access block.
+/// Adds the steps that give a bucket its declared policy and public access block. Each step is omitted if it would
+/// change nothing:
+///
+/// 1. Add the new flags to the block.
+/// 2. Turn `BlockPublicPolicy` off, if the file does so and the new policy needs that.
+/// 3. Store the policy.
+/// 4. Store the final block, which removes the flags that are no longer wanted.
 pub fn plan_access(planner: &mut Planner<'_, '_>, bucket: &Bucket) -> Result<()> {
     let name = &planner.bucket.name.clone();
     let old_policy = planner.bucket.document(BucketSetting::Policy).to_owned();
@@ -85,7 +91,7 @@ pub fn plan_access(planner: &mut Planner<'_, '_>, bucket: &Bucket) -> Result<()>
         }
     }
 
-    // The fallback stores only what both policies allow. It runs if the new policy cannot be stored.
+    // If the new policy cannot be stored, a fallback step stores only what both the old and the new policy allow.
     let field = if bucket.public.is_some() {
         "public"
     } else {
@@ -242,8 +248,9 @@ fn note_guests(planner: &mut Planner<'_, '_>, policies: [&str; 2]) {
     }
 }
 
-/// Returns the step that stores a policy. If the file does not contain the policy's text (`is_spelt_out` is false), an
-/// error in the policy stems from the old one, and so is a conflict rather than a mistake.
+/// Returns the step that stores a policy. `is_spelt_out` is false if the file does not contain the policy's text, and
+/// the policy was derived from the stored one. An error in such a policy is not the file's fault, so it is a [conflict
+/// rather than a mistake](super::plan).
 fn policy_step(
     planner: &mut Planner<'_, '_>,
     phase: Phase,

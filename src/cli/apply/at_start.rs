@@ -129,8 +129,8 @@ fn apply_with_retries(files: &[File], data_dir: &Path) -> Result<Report> {
         result = apply(files, data_dir);
     }
 
-    // Fail if a lockout step is still pending: the node must not serve with a secret or a permission that the next
-    // startup could remove.
+    // Fail if a step that [locks out a stolen key](Phase::locks_out) has failed temporarily. The node would otherwise
+    // serve with a secret or a permission that the files remove.
     let report = result?;
     if report.may_succeed_later(Phase::locks_out) {
         let causes = Vec::from_iter(report.skipped.iter().map(|(_, error)| error.to_string()));

@@ -1,8 +1,9 @@
 //! Plans the steps for one bucket. Each declared setting is parsed and serialised as a node would do it, so that
 //! settings can be compared by their text.
 //!
-//! A tenant can change most settings. An error that depends on the present settings is therefore a conflict, which
-//! fails one step, and never a mistake in the file.
+//! A tenant can change most settings. An error that depends on the present settings is therefore a
+//! [conflict](super::plan), which fails one step, and never a mistake in the file. [`steps`](super::steps) explains the
+//! phases and guards that order the steps.
 
 use std::collections::BTreeMap;
 

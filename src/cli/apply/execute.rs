@@ -34,8 +34,8 @@ impl Run<'_> {
     pub fn apply(&mut self, files: &[File], options: &Options) -> Result<(Report, Vec<String>)> {
         let mut current = plan(files, &State::for_files(self.remote, files)?, options)?;
 
-        // Run the lockout phases first. An attacker can change a bucket until the stolen key is locked out, so read the
-        // state and plan again afterwards. The second plan retries the failed steps, and reports them.
+        // First run the phases that lock out a stolen key. Until they finish, an attacker can change a bucket, so read
+        // the state and plan again afterwards. The second plan retries the failed steps, and reports them.
         let mut changes = Vec::new();
         if !self.is_dry_run {
             let lockout = current.run(Phase::locks_out, self)?;
@@ -108,6 +108,8 @@ impl Run<'_> {
     fn revoke(&mut self, Revocation { name, successor }: &Revocation) -> Result<Vec<String>> {
         let pair = successor.as_ref().and_then(|key| key.pair.clone());
         if let Some(successor) = successor {
+            // The first dry run shows whether the successor has the old key's present credentials, which makes this a
+            // rename. If it does not, the second dry run fails if the successor's credentials were revoked.
             let as_present_key = KeyRequest {
                 name: name.clone(),
                 revive: true,

@@ -1,5 +1,6 @@
 //! Plans the steps for keys. A key's secret, its restrictions and its grants are changed in separate steps, so that a
-//! change of an early phase never has to wait for one of a later phase.
+//! change of an early phase never has to wait for one of a later phase. [`steps`](super::steps) explains phases and
+//! guards, and [`plan`](super::plan) explains mistakes and conflicts.
 
 use std::collections::BTreeMap;
 
@@ -52,6 +53,8 @@ pub fn plan_keys(
         requests.push((place, id, request));
     }
 
+    // A key that may assume roles can depend on the restrictions of any other key. If there is such a key, assume that
+    // every guard may be pending.
     let declared_permissions = requests
         .iter()
         .filter_map(|(_, _, request)| request.permissions.clone());
@@ -209,6 +212,8 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
+    /// Adds the step that creates the key, or a conflict if the key cannot be created. `all` has the place, the access
+    /// key id and the request of every declared key.
     fn create(
         &self,
         plan: &mut Plan,
@@ -268,6 +273,8 @@ impl Planner<'_> {
         plan.add(self.place, step.showing(phrases).needing(reach.needed()))
     }
 
+    /// Adds the step that gives an existing key its declared credentials. If they must not be set, the step only checks
+    /// that the key already has them.
     fn plan_credentials(&self, plan: &mut Plan, stored: &KeyReport, declared_id: &Option<String>) {
         let Some(pair) = &self.request.pair else {
             if declared_id.is_some() && *declared_id != stored.access_key_id {

@@ -73,7 +73,8 @@ pub fn plan(files: &[File], state: &State, options: &Options) -> Result<Plan> {
         )?;
     }
 
-    // Plan the buckets before the keys, whose steps depend on the guards and the guests of the buckets.
+    // Plan the buckets before the keys. The steps for a key depend on the guards that the buckets' steps provide, and
+    // on which buckets admit the key (`Plan::guests`).
     for (name, (place, bucket)) in &buckets {
         if bucket.only_if_new == Some(true) && state.buckets.contains_key(*name) {
             buckets::check_kept(&mut plan, place, (name, bucket), state)?;

@@ -19,11 +19,11 @@ const PAUSE_MS: Range<u64> = 1000..3000;
 /// `--wait` first prints the reason for waiting after this long, and then once per `REPORT_INTERVAL`.
 const FIRST_REPORT_DELAY: Duration = Duration::from_secs(4);
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// `--wait` stops waiting once the node has not served requests for this long, because a restart may be the fix. An
-/// election takes less time.
+/// `--wait` stops waiting once the node has not served requests for this long, because a restart may be the fix. The
+/// limit is longer than an election, during which a healthy node serves no requests either.
 const UNREADY_TIMEOUT: Duration = Duration::from_secs(15);
-/// `--wait` stops waiting once all running nodes have been asking to stop for this long. A node that is merely
-/// restarting returns sooner.
+/// `--wait` stops waiting once all running nodes have been asking to stop for this long, as they do when the whole
+/// cluster is being shut down. The limit gives a node that is merely restarting time to return.
 const ALL_STOPPING_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The flags of `can-stop`.

@@ -11,8 +11,8 @@ use crate::cli::{Out, print_line};
 
 /// The interval at which the rotation's progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The command fails once this many polls have found an obstacle to rewriting a mirror. A mirror that is merely moving
-/// to another drive is obstructed for fewer polls.
+/// The command fails once this many polls have found an obstacle to rewriting a mirror (a drive's copy of the
+/// metadata). A mirror that is merely moving to another drive is obstructed for fewer polls.
 const OBSTRUCTED_POLLS_MAX: u32 = 15;
 
 /// Starts the rotation and waits for it to finish. The rotation continues without this command; run

@@ -100,7 +100,7 @@ pub fn run(remote: &Remote, history: &HistoryReport, filter: &Filter, out: Out<'
     let mut by_minute = Counts::default();
     by_second.0.values().for_each(|it| by_minute.add(it, 60));
 
-    // Ignore the seconds in a dropped span, because they have no view to rewind to.
+    // Ignore the seconds in a span that `--drop-after` has destroyed, because they have no view to rewind to.
     for span in &history.dropped_spans {
         let dropped = span.after_s + 1..=span.until_s;
         by_second
@@ -145,6 +145,7 @@ pub(super) fn describe_span(
     };
     let (_, by_second) = read(remote, bucket, &filter)?;
 
+    // With an endless interval, all seconds of a caller fall into one count.
     let mut by_caller = Counts::default();
     by_second
         .0
@@ -239,6 +240,7 @@ fn likely_damage(by_second: &Counts, completed: Option<&RewindReport>) -> Vec<Bu
             completed.is_some_and(|it| it.to_s <= burst.from_s && burst.until_s < it.started_s);
     }
 
+    // Rewinds and bursts that have been undone come last. Within each group, the highest weight comes first.
     bursts.sort_by_key(|it| (it.is_rewind, it.is_undone, Reverse(it.weight())));
     bursts
 }

@@ -338,6 +338,8 @@ fn wait_for_verification(remote: &Remote, bucket: &str, out: Out<'_>) -> Result<
     })
 }
 
+/// Waits until the replicas have every change that was made before this command began. Fails if versions cannot be
+/// copied, if a replica has lost objects, or if a rule has missed changes.
 fn wait_for_changes(remote: &Remote, bucket: &str, out: Out<'_>) -> Result<()> {
     let began = now();
     let mut failing_since = BTreeMap::new();
@@ -347,6 +349,9 @@ fn wait_for_changes(remote: &Remote, bucket: &str, out: Out<'_>) -> Result<()> {
             rule.state(),
             RuleState::Scanning | RuleState::Resynchronising
         );
+
+        // The oldest pending change predates this command if the lag exceeds the time since the command began. A scan
+        // always has earlier versions to copy.
         let has_earlier_changes =
             lag.is_some_and(|lag| is_listing || lag + CLOCK_MARGIN > began.elapsed());
         let failed = rule
@@ -354,7 +359,8 @@ fn wait_for_changes(remote: &Remote, bucket: &str, out: Out<'_>) -> Result<()> {
             .as_ref()
             .map_or(0, |replication| replication.failed);
 
-        // Keep waiting while the replica does not respond, because it may have lost objects.
+        // Keep waiting while the replica does not respond, because only a replica that responds can be checked for lost
+        // objects.
         if !has_earlier_changes && failed == 0 && rule.last_error.is_none() {
             return Ok(None);
         }

@@ -1,4 +1,8 @@
 //! `hamster rewind`: shows what a rewind would change, starts it, and follows it.
+//!
+//! A rewind restores objects from a *view*, which shows the bucket as it was at one second. Until the rewind has
+//! restored every key, the view is *held*: the history that it needs does not expire. An operator can *give up* an
+//! incomplete rewind, which releases its view.
 
 use std::io::IsTerminal;
 use std::thread::park_timeout;
@@ -250,8 +254,8 @@ fn preview_and_start(
     let view = history.view_name(request.to_s);
     let scope = of_prefix(&request.prefix);
 
-    // An incomplete rewind holds its view until a rewind to that view succeeds. So run the rewind even if no object
-    // differs.
+    // A held view is released only when a rewind to that view succeeds. So if this rewind would release one, run it
+    // even if no object differs.
     let is_held = |held: &HeldViewReport| {
         held.to_s == request.to_s && held.prefix.starts_with(&request.prefix)
     };
@@ -321,7 +325,8 @@ fn cancel(flags: &Flags, mut history: HistoryReport, out: Out<'_>) -> Result<()>
     let may_give_up = !is_running || (is_on_node && flags.yes);
     let mut loss = String::new();
     if may_give_up && !history.held_views.is_empty() {
-        // With S3 credentials the node denies the call, so do not ask in that case.
+        // Only a command that runs on a node may release views. The node denies the call if it is made with S3
+        // credentials, so do not ask for confirmation in that case.
         loss = describe_loss(&history);
         let question = format!("{loss} Give up these objects?");
         remote.confirm(out, &history, &question, flags.yes || !is_on_node)?;

@@ -38,6 +38,8 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         bucket: flags.bucket,
         cursor: flags.cursor,
     };
+
+    // A rejected bucket or cursor is a failure at run time, so do not exit with the code for a wrong command line.
     let mut page = match flags.connection.call::<ReadChanges>(&request) {
         Err(Error::Usage(cause)) => return Err(Error::Failed(cause)),
         result => result?,

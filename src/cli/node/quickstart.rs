@@ -133,7 +133,8 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
     let credentials = credentials::accepted(credentials, environment)?;
     let mut launch = super::launch(on_ready);
     launch.buckets = buckets;
-    // Scripts treat any response to a health check as the signal to begin, and do not retry, so open the S3 port last.
+    // Scripts treat any response to a health check as the signal to begin, and do not retry. So open the S3 port only
+    // once the buckets and settings exist.
     launch.opens_s3_late = true;
     launch.default_cors = default_cors;
     launch.set_up = at_start::spawn(declarations, data.path())?;

@@ -1,4 +1,7 @@
 //! `hamster recover`: restarts the cluster from a surviving node, and confirms such a recovery.
+//!
+//! Each recovery begins a new *timeline* of the Raft log, which forks from the old log at the last entry that the
+//! recovery keeps. Two timelines can contain different writes.
 
 use std::path::{Path, PathBuf};
 
@@ -423,7 +426,8 @@ fn join_paths(paths: &[PathBuf]) -> String {
         .join(", ")
 }
 
-/// Lets the node delete the unreferenced shards on the drives whose orphan sweep is on hold.
+/// Lets the node delete the unreferenced shards on the drives whose orphan sweep is held. The sweep deletes the shards
+/// that no metadata refers to, and is held if a drive and the metadata do not seem to belong together.
 fn release_sweep(flags: &Flags, drives: &[HeldDrive], out: Out<'_>) -> Result<()> {
     for drive in drives {
         print_line(out, format_args!("{}", drive.release_warning()))?;

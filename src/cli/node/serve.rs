@@ -259,7 +259,8 @@ pub fn with_short_help(parser: clap::Command) -> clap::Command {
     })
 }
 
-/// Runs the node.
+/// Runs the node. Before that, a node whose data directory is empty is restored from its drives, joins with a token, or
+/// forms a cluster with its peers.
 pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
     let ServeFlags {
         serve,
@@ -286,8 +287,8 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
         access::check_data_dir(&serve.data_dir)?;
     }
 
-    // Labels without a token are accepted if the data directory is lost, because the node is then restored from its
-    // drives.
+    // The labels and `--replaces` describe a new node, so they normally need a token or peers. Labels are also accepted
+    // if they match the existing node, or if the data directory is lost and the node will be restored from its drives.
     let is_lost = identity::is_absent(&serve.data_dir) && drives::owner(&serve.drive)?.is_some();
     let token = match join_flags.token.read() {
         Ok(None)

@@ -22,7 +22,8 @@ use crate::net::replies::read_document;
 
 /// The base time limit of a request. The time allowed for transferring object data is added to it.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// The number of times that a step is retried. Together, the pauses last longer than a Raft election.
+/// The number of times that a step (one request, or a few that belong together) is retried. Together, the pauses last
+/// longer than a Raft election.
 const RETRIES: u32 = 6;
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 /// The maximum size of a response document, in bytes.
@@ -266,7 +267,8 @@ impl Call<'_> {
         self
     }
 
-    /// Makes a Hamster server reject the request unless its bucket has this identity.
+    /// Makes a Hamster server reject the request unless its bucket has this identity, which distinguishes it from any
+    /// other bucket of the same name.
     pub(super) fn in_bucket(self, identity: Option<Bytes16>) -> Self {
         self.headers(identity.map(|identity| (s3::BUCKET_IDENTITY_HEADER, identity.to_hex())))
     }

@@ -1,5 +1,5 @@
 //! Copies one version from a source bucket to a target bucket. A multipart object is copied with the same part
-//! boundaries, so that the copy has the same ETag.
+//! boundaries, so that the copy has the same ETag. In this module, the *target* is the bucket that receives the copy.
 //!
 //! The copied bytes are verified before the copy is committed. The method depends on the source's ETag:
 //!
@@ -184,7 +184,8 @@ pub type SendGate<'a> = dyn Fn(u64) -> io::Result<()> + 'a;
 pub struct Copier<'a> {
     pub source: RemoteBucket<'a>,
     pub target: RemoteBucket<'a>,
-    /// Set once the source has returned an ETag that looks like an MD5, but is not the MD5 of the object.
+    /// Whether the last version that was copied with one PUT had an opaque ETag. The next copy then starts with a
+    /// separate read, instead of first failing with a wrong MD5.
     pub has_opaque_etags: &'a AtomicBool,
     pub before_sending: &'a SendGate<'a>,
     /// Whether copies request SSE-S3. A server that has no encryption key rejects such requests.
@@ -450,6 +451,8 @@ impl VersionCopy<'_> {
             .headers(expected_digest.map(|md5| ("content-md5", STANDARD.encode(md5))));
         let (target_headers, md5) = self.transfer(response, self.version.size, put)?;
 
+        // If the copy is not confirmed, replication reports a transient failure and tries again. An import deletes the
+        // copy, because its next attempt would take it for a good one.
         if !self.has_arrived(&target_headers, md5, expected_digest) {
             if !matches!(self.mode, CopyMode::Import { .. }) {
                 return Err(Failure::Transport(

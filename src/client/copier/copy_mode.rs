@@ -59,8 +59,8 @@ impl CopyMode<'_> {
         }
     }
 
-    /// Returns the name of the header that marks an upload. Returns `None` if the server cannot mark uploads, in which
-    /// case no upload can be resumed.
+    /// Returns the name of the header that gives an upload its *mark*, a hash by which a later run recognises the
+    /// upload. Returns `None` if the server cannot mark uploads, in which case no upload can be resumed.
     pub(super) fn mark_header(self) -> Option<&'static str> {
         match self {
             CopyMode::Import { .. } => Some(IMPORT_HEADER),

@@ -178,7 +178,8 @@ impl<'a> RemoteBucket<'a> {
                     return Ok(uploads);
                 }
 
-                // Hamster sets byte 8 of the id to 0xff in the uploads that a copier has marked.
+                // Hamster sets byte 8 of the id (hexadecimal digits 16 and 17) to 0xff in the uploads that a copier has
+                // marked.
                 let is_from_import = upload_id.get(16..18) == Some("ff");
                 if is_from_import {
                     uploads.push(Upload {

@@ -100,9 +100,9 @@ pub fn has_same_versions(source: &[Version], target: &[Version], needs_proof: bo
 
 /// Whether `original` may have replaced the version that `copy` was made from, although it has the same time and size.
 ///
-/// Different ETags are weak evidence, because some copies get a different ETag. Two writes have the same millisecond
-/// only if their client set the time. So a replacement is suspected only if the caller `needs_proof`, or if the source
-/// lists times in whole seconds.
+/// Different ETags are weak evidence, because some copies get a different ETag. A replacement is also unlikely to have
+/// the same time to the millisecond, unless its client set the time. So a replacement is suspected only if the caller
+/// `needs_proof`, or if the source lists times in whole seconds.
 pub fn may_differ_in_content(original: &Version, copy: &Version, needs_proof: bool) -> bool {
     original.etag != copy.etag && (needs_proof || original.modified_ms.is_multiple_of(1000))
 }

@@ -110,8 +110,8 @@ impl Bucket<'_> {
         }
     }
 
-    /// Whether Hamster has no data for a hidden key other than the version that the source serves. The source's other
-    /// versions cannot be listed, so they cannot be compared.
+    /// Whether Hamster has no data for a [hidden](Self::is_hidden) key other than the version that the source serves.
+    /// The source's other versions cannot be listed, so they cannot be compared.
     fn matches_hidden(&self, key: &str) -> Result<bool> {
         let copies = self.list_copies(key)?;
         let copy = match copies.as_slice() {
@@ -133,6 +133,8 @@ impl Bucket<'_> {
         self.list_target().versions_of(key)
     }
 
+    /// Makes one attempt to bring a key up to date. With `--delete`, it first deletes the versions that only Hamster
+    /// has. It then updates the existing copies, appends the new versions, and reports the remaining differences.
     fn synchronise(&self, key: &str, source: &[Version], attempt: &mut Attempt) -> Result<()> {
         if source.is_empty() && self.is_hidden(key)? {
             let reason = if self.matches_hidden(key)? {
@@ -216,9 +218,9 @@ impl Bucket<'_> {
                     attempt.copied_bytes += version.size;
                     self.importer.send(Event::Copied);
                 }
-                // Stop here, because this version could not be inserted after later versions have been copied. The
-                // exception is a version that cannot be read, because it is archived or encrypted with a
-                // customer-provided key.
+                // Stop here, because this version could not be inserted after later versions have been copied. Continue
+                // only if the version can never be read, because it is encrypted with a customer-provided key
+                // (`InvalidRequest`) or archived (`InvalidObjectState`).
                 Err(failure)
                     if !failure.is("InvalidRequest") && !failure.is("InvalidObjectState") =>
                 {

@@ -96,7 +96,7 @@ struct Bucket<'a> {
     has_own_versions: AtomicBool,
     /// Set once the loss of encryption was reported.
     has_reported_encryption: AtomicBool,
-    /// Set once the source has returned an ETag that looks like an MD5, but is not the MD5 of the object.
+    /// See [`Copier::has_opaque_etags`](crate::copier::copy::Copier::has_opaque_etags).
     has_opaque_etags: AtomicBool,
 }
 
@@ -346,6 +346,7 @@ impl<'a> Bucket<'a> {
         lister.under(&self.importer.options.prefix)
     }
 
+    /// Imports the source's keys, then handles the keys that only Hamster has, and finally copies the settings.
     fn import(&self) -> Result<()> {
         let options = &self.importer.options;
 
@@ -451,7 +452,7 @@ impl<'a> Bucket<'a> {
     }
 
     /// Reports what only MinIO's admin API shows: whether the bucket has a quota, and whether it has more keys than the
-    /// `listed` number.
+    /// number that was `listed`.
     fn report_beyond_s3(&self, listed: u64) {
         let info = match server::bucket_info(&self.importer.source, self.name) {
             Ok(info) => info,

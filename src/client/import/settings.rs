@@ -184,8 +184,8 @@ impl Bucket<'_> {
             return Err(failure);
         }
 
-        // Hamster confirms the import header here. Another server would ignore the header, and give every copy the
-        // current time.
+        // On this request, Hamster returns the import header to confirm that it supports imports. Another server would
+        // ignore the header, and give every copy the current time.
         let check = self
             .call(Side::Target, "HEAD", "", &[])
             .headers([(IMPORT_HEADER, "check")]);
@@ -225,8 +225,8 @@ impl Bucket<'_> {
                 Ok(None) => continue,
                 Ok(Some(reason)) => reason.to_owned(),
                 Err(failure) if failure.is_transient() => return Err(failure),
-                // This is a failure rather than a difference: Hamster's earlier policy may allow more than the source
-                // does now, and its earlier lifecycle rules may delete more.
+                // If Hamster's earlier setting stays in force, report a failure rather than a difference: an earlier
+                // policy may allow more than the source does now, and earlier lifecycle rules may delete more.
                 Err(failure) if self.target_has_setting(setting)? => {
                     self.report(
                         Severity::Failed,

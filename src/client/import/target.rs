@@ -1,4 +1,4 @@
-//! Checks that an import into an existing bucket harms neither that bucket nor the copies.
+//! Checks that an import into an existing bucket in Hamster (the *target*) harms neither that bucket nor the copies.
 //!
 //! The bucket's policy could publish the copies. Its lifecycle rules could expire them immediately, because copies keep
 //! their age. The bucket's own objects could be replaced, or become subject to the source's settings.

@@ -1,9 +1,10 @@
 //! Protects the node from its calls to other servers. A panic in a call becomes an error, and the replies that a call
 //! holds count against `--memory`.
 //!
-//! Each server has an [`Account`]. An account may never hold more memory than remains free for the other accounts, so a
-//! server that sends endless replies makes only its own calls fail. A call that exceeds the limit fails, and never
-//! waits for memory while it holds some. Outside [`Account::call`], for example in the CLI, nothing is counted.
+//! Each server has an [`Account`], which counts the memory that the calls to that server hold. An account may never
+//! hold more memory than remains free for the other accounts, so a server that sends endless replies makes only its own
+//! calls fail. A call that exceeds the limit fails, and never waits for memory while it holds some. Outside
+//! [`Account::call`], for example in the CLI, nothing is counted.
 
 use std::cell::RefCell;
 use std::io::{self, Read};

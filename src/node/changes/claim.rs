@@ -25,8 +25,8 @@ const STALLED_PATIENCE: Duration = Duration::from_secs(10);
 /// Each member waits this much longer than the member whose turn precedes it.
 const TURN: Duration = Duration::from_secs(2);
 
-/// Whether a consumer has work, so that its owner must be making progress. Retries of failed copies do not count,
-/// because they may never succeed.
+/// Whether a consumer has work, so that its owner must be making progress. Failed entries do not count, because their
+/// retries may never succeed. They count only once the rule has been removed, when the owner must delete their rows.
 pub fn has_work(state: &ConsumerState) -> bool {
     let record = &state.record;
     let verification = record.progress.verification.as_ref();
@@ -101,6 +101,9 @@ impl Observation {
         let owner_position = members
             .iter()
             .position(|member| owner == Some((*member).into()));
+
+        // Choose how long to wait, depending on the owner. It is this node, a reachable node whose target is failing,
+        // any other reachable node, an unreachable node, or absent.
         let (since, patience) = match owner_position {
             Some(owner_position) if owner_position == position => return true,
             Some(_) if record.progress.outage.is_some() => (self.failing_since, OUTAGE_PATIENCE),

@@ -185,8 +185,8 @@ pub struct Replica {
     pub software: Software,
     /// Which versions it can keep.
     pub kind: ReplicaKind,
-    /// Identifies the bucket. The identity changes when the bucket may have lost its copies, as far as its server
-    /// reveals that.
+    /// Identifies the bucket. The identity changes when the bucket may have lost its copies, for example because it was
+    /// recreated or its cluster was recovered. A server other than Hamster reveals no such event.
     pub identity: Bytes16,
     /// Whether it has Object Lock.
     pub has_lock: bool,
@@ -195,8 +195,8 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Whether the replica is a Hamster that is recent enough to keep the aliases of version ids, and to record when
-    /// tags and legal holds were changed.
+    /// Whether the replica is a Hamster that is recent enough to keep a version's [alias](VersionRecord::alias), and to
+    /// record when tags and legal holds were changed.
     pub fn is_current_hamster(&self) -> bool {
         matches!(self.software, Software::Hamster { generation } if generation >= FAILOVER_GENERATION)
     }
@@ -261,7 +261,8 @@ pub enum Action {
     /// lock. A retention is never shortened.
     Copy(Box<CopyRequest>),
     /// Deletes the copy of a version, if the replica has one. If the version's legal hold was set to OFF, the copy's
-    /// hold is released first, because the step for that release may have run only after the version was deleted.
+    /// hold is released first. The earlier step for that release may have found the version already deleted, and so
+    /// have done nothing.
     Delete(VersionSummary),
 }
 

@@ -46,10 +46,11 @@ use crate::telemetry::stats::JobProgress;
 
 /// The pause after a periodic scan is this multiple of the scan's duration, within the limits that each scan sets.
 const PAUSE_FACTOR: u32 = 10;
-/// The busy consumers of one webhook or Kafka target share a budget of this many full pages of events.
+/// The busy consumers of one webhook or Kafka target together read at most this many full pages of events at a time. If
+/// there are more consumers than that, each reads a smaller page.
 const PAGES_PER_SINK: usize = 8;
 
-/// What the consumers need in addition to their [`Context`].
+/// What the consumers need, in addition to their [`Context`], in order to reach their targets.
 #[derive(Clone)]
 pub(crate) struct Outlets {
     pub connector: Arc<dyn Connector>,
@@ -112,8 +113,8 @@ struct Shared {
     workers: RefCell<BTreeMap<u64, Rc<Cell<bool>>>>,
 }
 
-/// Reads the state of all change logs at a limited rate. While there are no logs, it reads again only after a bucket's
-/// record has changed, because only such a change can create a log.
+/// Reads the state of all change logs at a limited rate. While there are no change logs, it reads again only after a
+/// bucket's record has changed, because only such a change can create one.
 struct LogReader {
     metadata: Metadata,
     /// The value of `buckets_version` at the last read, if that read found no log.

@@ -4,8 +4,9 @@
 //! the first arrivals of a key's events are in order.
 //!
 //! A batch that fails is retried once, and then split into smaller and smaller batches. A single event that still fails
-//! is deferred, and so are the later events of its key, which is then called *held*. The rows of all these events have
-//! the state `Failed`, but only the row of the event that failed has an error.
+//! is deferred, which stores it as a *row* in the metadata. The later events of its key are deferred too, and the key
+//! is then called *held*. The rows of all these events have the state `Failed`, but only the row of the event that
+//! failed has an error.
 
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
@@ -76,7 +77,7 @@ fn keys_of<'a>(records: impl Iterator<Item = &'a DeferredRecord>) -> Vec<String>
     keys
 }
 
-/// Returns how many rows to read at a time for each of these keys.
+/// Returns how many rows to read at a time for each of these keys. The keys share one page of events.
 fn rows_per_key(keys: &[String]) -> usize {
     (NOTIFICATION_PAGE_EVENTS / keys.len()).max(2)
 }
@@ -150,7 +151,8 @@ impl Courier for Notifier {
             self.worker.end_outage();
         }
 
-        // Rows take as much space as events in the log, so they have the same limit. At the limit, take no more events.
+        // A row takes as much space as an event in the change log, so the number of rows has the same limit as the log.
+        // At that limit, take no more events.
         if consumer.failed >= self.worker.metadata().settings().change_log_limit() {
             self.queues.finish([]);
             sleep(JOB_POLL_INTERVAL).await;
@@ -179,7 +181,7 @@ impl Courier for Notifier {
         self.deliver(entries, &mut held).await
     }
 
-    /// Reads the rows again instead of using `records`, because the rows may have changed since the pass read them.
+    /// Reads the rows again instead of using `records`, because the rows may have changed since the caller read them.
     async fn retry(&self, records: Vec<DeferredRecord>) -> Result<(), Stop> {
         let mut keys = keys_of(records.iter());
         drop(records);
@@ -396,6 +398,7 @@ impl Notifier {
         }
     }
 
+    /// Defers an event that has failed on its own, or updates its row if it was deferred before.
     fn note_refused(&self, entry: Entry, error: &str) {
         engine::reach!("notification-refused");
         let error = storable(error);

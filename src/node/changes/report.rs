@@ -302,7 +302,7 @@ pub struct Outage {
     pub error: String,
 }
 
-/// The cluster's epoch and time when the report is built.
+/// The cluster's epoch, which changes with each recovery, and the time when the report is built.
 #[derive(Clone, Copy)]
 pub(crate) struct Moment {
     pub epoch: u32,
@@ -431,6 +431,8 @@ impl TargetLoad {
         self.backlog_age_ms = self
             .backlog_age_ms
             .max(state.oldest_event_ms.map_or(0, age_ms));
+
+        // Count the age of waiting versions only if none has failed, because `deferred_since_ms` covers both kinds.
         if record.waiting > 0 && record.failed == 0 {
             self.backlog_age_ms = self
                 .backlog_age_ms

@@ -70,8 +70,8 @@ impl TargetSecretsUpdater {
             has_replaced_secrets = true;
         }
 
-        // Erase the old ciphertexts. After an upgrade, the job for access keys requests that instead, once all secrets
-        // have been converted.
+        // Erase the old ciphertexts. While secrets are being converted after an upgrade, leave that to the job that
+        // converts the secrets of access keys, which requests the erasure once it has finished.
         if has_replaced_secrets
             && writer.is_stretching()
             && !self.metadata.settings().is_converting_secrets

@@ -1,4 +1,5 @@
-//! Trims the change logs: deletes the events that every consumer has passed, and that no watcher can still request.
+//! Trims the change logs: deletes the events that every consumer has passed, and that no watcher can still request. A
+//! *watcher* is a client that follows a bucket's changes, such as `hamster watch`.
 
 use std::sync::Arc;
 
@@ -67,8 +68,8 @@ impl Trim {
             .map(|record| record.progress.cursor);
         let count = cursors.fold(through, u64::min).saturating_sub(log.trimmed);
 
-        // The command also removes an expired lease, finished consumers and an unused log, so it may be needed even if
-        // there are no events to trim.
+        // The command also removes the watchers' expired lease on the log, finished consumers and an unused log, so it
+        // may be needed even if there are no events to trim.
         let needs_tidying = match log.watch {
             Some(watch) => watch.until_ms <= now_ms,
             None => consumers.is_empty(),

@@ -1,5 +1,6 @@
 //! The part of a worker that notifications and replication share: it claims a consumer, reads its change log, and saves
-//! its progress and the rows of its deferred entries.
+//! its progress and the rows of its deferred entries. The [parent module](super) defines consumers and workers, and
+//! [`queues`](super::queues) defines entries and rows.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -121,8 +122,8 @@ pub(super) async fn claim(
         revision,
         owner,
     });
-    // Read the outcome from the record. The command's own outcome would be misleading if the command had to be
-    // repeated.
+    // Ignore the command's outcome, and read the owner from the record. If the first attempt succeeded but its outcome
+    // was lost, the retry reports a failure, because the record's revision has changed.
     with_retries(async || metadata.commit(command.clone()).await).await?;
     let found = with_retries(async || metadata.consumer_events(id, 0, 0).await).await?;
     let Some((record, _)) = found.filter(|(record, _)| record.owner == Some(owner)) else {
@@ -203,7 +204,8 @@ impl Worker {
             .ok_or(Stop::Released)
     }
 
-    /// Reads the consumer, and at most `max` events after a sequence number.
+    /// Reads the consumer, and at most `max` events after a sequence number. `read(0, 0)` thus returns only the
+    /// consumer's record and the state of its log.
     pub(super) async fn read(
         &self,
         after: u64,
@@ -334,8 +336,8 @@ impl Worker {
                 .await
                 .is_ok();
 
-            // Send no heartbeats during an outage. The nodes then take turns anyway, and thousands of consumers need
-            // not write only to say that they are waiting.
+            // Send no heartbeats during an outage of the target. The nodes then take turns as owner regardless of
+            // heartbeats, and thousands of waiting consumers would otherwise keep writing to the Raft log.
             let is_heartbeat_due =
                 self.needs_heartbeat.get() && self.progress(|progress| progress.outage.is_none());
             if has_changed || is_heartbeat_due {

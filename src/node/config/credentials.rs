@@ -21,8 +21,8 @@ pub const SECRET_ACCESS_KEY: &str = "HAMSTER_SECRET_ACCESS_KEY";
 /// The variables of the previous credential, which a node needs while the root credential is being changed.
 const OLD_VARIABLES: [&str; 2] = ["HAMSTER_OLD_ACCESS_KEY_ID", "HAMSTER_OLD_SECRET_ACCESS_KEY"];
 const QUICKSTART_FILE: &str = "quickstart.env";
-/// The Argon2 cost of one guess of the root secret. Every startup pays this cost, so its memory is less than the
-/// smallest node uses later. It exceeds OWASP's minimum of 19 MiB and 2 passes.
+/// The Argon2 cost of one guess of the root secret. Every startup pays this cost, so it takes less memory than the
+/// smallest node uses once it runs. It exceeds OWASP's minimum of 19 MiB and 2 passes.
 const ROOT_COST: Cost = Cost {
     memory_kib: 32 * 1024,
     passes: 2,
@@ -188,6 +188,7 @@ pub fn random() -> Credentials {
     let mut bytes = Zeroizing::new([0u8; 56]);
     engine::io::fill_random(&mut bytes[..]);
 
+    // The id is a prefix and 16 random characters, and the other 40 random bytes become the secret.
     let mut access_key_id = String::from("HMST");
     access_key_id.extend(
         bytes[..16]

@@ -102,6 +102,8 @@ fn parse(bytes: &[u8]) -> Option<Zeroizing<[u8; KEY_BYTES]>> {
         return Some(Zeroizing::new(key));
     }
 
+    // A key has 64 characters in hexadecimal, and 44 in base64. The buffer has spare room, because the base64 decoder
+    // may require it.
     let text = bytes.trim_ascii();
     let mut key = Zeroizing::new([0; KEY_BYTES + 2]);
     let length = match text.len() {

@@ -23,8 +23,8 @@ const OVERHEAD_BYTES: u64 = 32 * MIB;
 const METADATA_MIN_BYTES: u64 = 32 * MIB;
 const REPLIES_MIN_BYTES: u64 = 12 * MIB;
 const REPLIES_MAX_BYTES: u64 = 256 * MIB;
-/// A thread that reads cold metadata holds up to 2 MiB outside the budget, so the node gets one such thread per this
-/// many bytes of budget.
+/// A thread that reads metadata from the disk (*cold* metadata, which is not cached) holds up to 2 MiB outside the
+/// budget, so the node gets one such thread per this many bytes of budget.
 const BYTES_PER_COLD_READER: u64 = 32 * MIB;
 /// The default budget is this amount for each core, plus the same amount for the node.
 const DEFAULT_BYTES_PER_CORE: u64 = 256 * MIB;
@@ -103,6 +103,8 @@ impl MemoryPlan {
                 .max(min_bytes),
         };
 
+        // Two thirds of the machine's memory are considered safe. The rest is for the memory that the budget does not
+        // cover.
         let safe_bytes = machine_bytes / 3 * 2;
         if total > safe_bytes {
             tracing::warn!(
@@ -113,12 +115,15 @@ impl MemoryPlan {
             );
         }
 
+        // The cores get three fifths, but leave the minimum for the metadata.
         let available = total - OVERHEAD_BYTES;
         let for_cores = (available / 5 * 3).min(available - METADATA_MIN_BYTES);
         let mut core = CoreMemory::within((for_cores / cores) as usize);
         // Once the budget exceeds twice the default per core, half of the excess goes to the block cache.
         core.block_cache += (total / 2 / cores).saturating_sub(DEFAULT_BYTES_PER_CORE) as usize;
 
+        // Of the rest, replies get an eighth. The row cache gets a quarter of what remains, and the store three
+        // quarters.
         let rest = available - cores * core.total() as u64;
         let replies = (rest / 8).clamp(REPLIES_MIN_BYTES, REPLIES_MAX_BYTES);
         let metadata = rest - replies;

@@ -132,7 +132,8 @@ fn check_deny(statement: &Statement) -> Result<(), String> {
         targets.extend(own_gate.map(|it| it.target));
     }
 
-    // A resource that cannot be translated widens the Deny. Actions without a gate are never performed.
+    // Reject the Deny only if it certainly matches nothing. A resource that cannot be translated does not count,
+    // because it widens the Deny. `targets` is empty if Hamster performs none of the denied actions, which is harmless.
     let matches_nothing = |target: &actions::Target| {
         let resources = resources::translate(statement, *target, Caller::User("user"));
         matches!(resources, Ok(None))

@@ -18,14 +18,17 @@ pub(super) struct Gate {
     /// MinIO's actions. An Allow of any of them allows the request, and a Deny of any denies it. If the list is empty,
     /// MinIO checks `action`.
     minio_actions: &'static [&'static str],
+    /// A further MinIO action whose Deny denies the request, but whose Allow does not allow it.
     pub(super) also_denied_by: Option<&'static str>,
 }
 
 impl Gate {
+    /// Returns the gate of an action that MinIO checks under the same name.
     pub(super) const fn same(action: &'static str, target: Target) -> Gate {
         Gate::by(action, target, &[])
     }
 
+    /// Returns the gate of an action for which MinIO checks `minio_actions` instead.
     pub(super) const fn by(
         action: &'static str,
         target: Target,

@@ -29,18 +29,20 @@ pub(super) struct Translation {
 /// than for each action.
 pub(super) struct Examined<'a> {
     statement: &'a Statement,
-    /// The operator, the key and the fate of each condition.
+    /// The operator, the key and the [`Fate`] of each condition. The fate is `None` if Hamster has no equivalent
+    /// condition.
     conditions: Vec<(&'a String, &'a String, Option<Fate>)>,
 }
 
-/// What becomes of one condition.
+/// What the translation does with one condition.
 enum Fate {
     /// The condition does not depend on the request, and has this result.
     Decided(bool),
     Kept(Vec<String>),
     /// The condition is kept for the actions for which MinIO reads the object's tags.
     KeptWithTags(Vec<String>),
-    /// The condition is kept for the actions whose requests have the key.
+    /// The condition is kept for the actions whose requests have the key. For the other actions, its result is
+    /// `holds_without`.
     KeptWithKey {
         key: Key,
         values: Vec<String>,

@@ -11,7 +11,7 @@ use super::Rename;
 use super::resources::expand_variables;
 use super::rights::Caller;
 
-/// The actions in the statements of `mc anonymous set`.
+/// The actions in the *canned* policies, which `mc anonymous set` writes.
 const CANNED_ACTIONS: [&str; 8] = [
     "s3:AbortMultipartUpload",
     "s3:DeleteObject",
@@ -201,6 +201,7 @@ pub(super) fn matches_in_any_case(pattern: &str, action: &str) -> bool {
 }
 
 fn names(patterns: &Texts, action: &str) -> bool {
+    // In MinIO, a statement for `s3:GetObjectVersion` also applies to `s3:GetObject`.
     patterns.0.iter().any(|pattern| {
         matches_wildcard(pattern, action)
             || (pattern == "s3:GetObjectVersion" && action == "s3:GetObject")

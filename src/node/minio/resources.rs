@@ -135,14 +135,16 @@ fn buckets(pattern: &str, caller: Caller<'_>) -> Vec<String> {
     patterns.into_iter().map(str::to_owned).collect()
 }
 
-/// Returns the patterns of the objects that a pattern matches.
+/// Returns the patterns of the objects that a pattern matches. `restricts` says whether a match takes rights away, as
+/// in the Resource of a Deny or the NotResource of an Allow.
 fn objects(pattern: String, restricts: bool) -> Vec<String> {
     if pattern.contains(['*', '?']) {
         return vec![pattern];
     }
     match pattern.split_once('/') {
         None | Some((_, "")) => Vec::new(),
-        // MinIO also matches the key with a slash after it. Leaving that out of an Allow keeps the policy short.
+        // MinIO also matches the key with a slash after it. Add that pattern only where it takes rights away, which
+        // keeps the policy short.
         Some(_) if restricts && !pattern.ends_with('/') => vec![format!("{pattern}/"), pattern],
         Some(_) => vec![pattern],
     }

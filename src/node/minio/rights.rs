@@ -1,4 +1,5 @@
-//! Translates MinIO's policy statements for one caller into rights for Hamster's actions.
+//! Translates MinIO's policy statements for one caller into rights for Hamster's actions. A [`Gate`] says how MinIO
+//! authorises one of Hamster's actions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -95,6 +96,7 @@ impl Rights {
         let examined = Vec::from_iter(statements.iter().map(|it| Examined::new(it, caller)));
         let examined = Vec::from_iter(&examined);
 
+        // Collect the Allows before the Denies, whose reports depend on them.
         for gate in GATES {
             if !rights.applies(gate) {
                 continue;
@@ -112,6 +114,8 @@ impl Rights {
             }
         }
 
+        // Hamster lets every reader of an object perform these actions, so deny them wherever MinIO does not allow
+        // them.
         if rights.allows.contains_key("s3:GetObject") {
             for gate in &IMPLIED_BY_READING {
                 let allows = rights.scopes(&examined, Effect::Allow, gate, caller);
@@ -183,6 +187,8 @@ impl Rights {
         scopes
     }
 
+    /// Returns the requests that a statement covers for a gate; `None` if there are none, or if the statement is an
+    /// Allow that cannot be translated completely. Records the resulting differences.
     fn scope(
         &mut self,
         statement: &Examined<'_>,
@@ -346,7 +352,8 @@ impl Rights {
             };
 
             // A policy cannot intersect two Allows. Keep the Allows of one side, and deny everything that the other
-            // side does not allow.
+            // side does not allow. Only plain scopes can be turned into such a Deny, so prefer a side that has no
+            // others.
             let allows_everywhere = own.contains(&Scope::unconditional(Resources::all()));
             let (allowed, limit) = if allows_everywhere || own.iter().all(Scope::is_plain) {
                 (others, own)
@@ -406,8 +413,8 @@ impl Rights {
 
         if self.is_anonymous {
             statement["Principal"] = json!("*");
-            // Use the equivalent `ForAnyValue:StringEquals`. `mc anonymous set none` removes a prefix from
-            // `StringEquals` but would keep this statement, which would then cover all prefixes.
+            // Use the equivalent `ForAnyValue:StringEquals`. Otherwise `mc anonymous set none` would remove the prefix
+            // from `StringEquals` but keep the statement, which would then cover all prefixes.
             if !scope.conditions.contains_key(ANY_EQUALS)
                 && let Some(keys) = scope.conditions.remove("StringEquals")
             {

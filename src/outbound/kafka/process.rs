@@ -32,7 +32,8 @@ pub struct Process {
     /// The socket that is connected to the process's standard input, output and error.
     socket: UnixStream,
     started_at: Instant,
-    /// Whether the process has answered once. Until then, the kernel may report the node's memory as the child's.
+    /// Whether the process has answered once. Until then, it may not have finished `exec`, and the kernel may report
+    /// the node's memory as the child's.
     has_answered: bool,
     bytes: usize,
 }
@@ -46,6 +47,8 @@ impl Process {
         let mut process = Process::spawn().map_err(|error| {
             format!("cannot start a Kafka producer from /proc/self/exe ({error}): check `ulimit -u` and the sandbox")
         })?;
+
+        // Send nothing, and wait for the answer with which the process announces that it has started.
         process.exchange(&[], is_abandoned)?;
         process.call(settings, is_abandoned)?;
         Ok(process)
@@ -110,6 +113,7 @@ impl Process {
         self.exchange(&line, is_abandoned)
     }
 
+    /// Writes `unsent`, and reads until an answer arrives. Meanwhile it charges the process's growth to the call.
     fn exchange(&mut self, mut unsent: &[u8], is_abandoned: &dyn Fn() -> bool) -> Answer {
         let began_at = now();
         let mut output = Vec::new();

@@ -137,6 +137,8 @@ fn watch() {
             &mut [PollFd::new(&input, PollFlags::empty())],
             Some(&second),
         );
+
+        // Between calls the age is `u64::MAX`, so the addition fails and leaves it unchanged.
         let age_s = CALL_AGE_S.try_update(Ordering::Relaxed, Ordering::Relaxed, |age| {
             age.checked_add(1)
         });

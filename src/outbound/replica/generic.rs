@@ -181,8 +181,10 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Result<bool> {
     }
 
     if let Some(last) = object {
+        // The replica's last object may be newer than this version: either it is the copy of a later version, or it is
+        // foreign, which means that replication did not write it.
         let is_late = last.original > Some(original.version_id);
-        // A client may have written such an object at the replica during a failover.
+        // A client may have written a foreign object at the replica during a failover.
         let is_foreign_and_newer =
             last.original.is_none() && last.version.modified_ms > task.version.modified_ms;
         let is_hidden_wrongly = task.is_restored && marker.is_some();
@@ -191,7 +193,8 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Result<bool> {
             return Ok(false);
         }
 
-        // If the replica already has a copy, as its last object or as an older version, only update that copy.
+        // If the replica already has a copy, as its last object or as an older version, only update that copy. An
+        // object with which another tool has seeded the replica counts as a copy too.
         let is_visible_seed = marker.is_none() && last.has_bytes_of(&original);
         if !original.is_delete_marker
             && !is_hidden_wrongly

@@ -55,6 +55,7 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Result<bool> {
     let version = &task.version;
     let replica = task.copier.target;
 
+    // A new, small version is sent without looking for a copy first. If the replica already has its id, it answers 412.
     let is_worth_looking = !task.is_new || version.size >= LARGE_COPY_BYTES;
     let mut found = Found::Nothing;
     if is_worth_looking {
@@ -78,8 +79,8 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Result<bool> {
         Found::Copy if version.is_marker => Ok(false),
         Found::Copy => {
             let is_updated = task.update(version)?;
-            // Check any version that was ever retagged, because an earlier attempt may have changed the copy's tags and
-            // then failed.
+            // New tags or a restore can undo the expiry of a current version. Check any version that was ever retagged,
+            // because an earlier attempt may have changed the copy's tags and then failed.
             let may_be_live_again = (is_updated || task.is_restored || task.record.tagged_ms > 0)
                 && task.record.newer.is_none();
             Ok((may_be_live_again && undo_expiry(task)?) || is_updated)

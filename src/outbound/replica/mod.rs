@@ -239,8 +239,8 @@ impl Server {
         let RemoteBucket {
             client, identity, ..
         } = self.bucket(replica)?;
-        // A key whose versions need more pages than this is looked up instead. The limit leaves enough memory for the
-        // fallback listing below.
+        // Limit the listing to an eighth of the memory for replies, which leaves enough for the fallback listing below.
+        // If a key's versions need more pages than that, they are looked up one by one instead.
         let pages_max = PAGES_MAX.min((replies::limit() / 8 / PAGE_BYTES) as u64);
         let page = |lister: Lister<'_>| {
             let lister = lister.under(prefix).after(after).within_pages(pages_max);
@@ -375,6 +375,7 @@ impl Server {
         })
     }
 
+    /// Carries out a step on this thread. Returns whether the replica was changed.
     fn apply(&self, step: &Step, is_abandoned: &dyn Fn() -> bool) -> Result<bool> {
         let replica = &step.replica;
         let key = &step.key;
@@ -556,8 +557,8 @@ impl CopyTask<'_> {
             desired.has_hold = self.attributes.has_hold;
         }
 
-        // Changing the mode needs the bypass, even to the stricter mode. The bypass cannot shorten the retention,
-        // because a later date of the copy was kept above.
+        // Changing the mode needs the header that bypasses governance, even to the stricter mode. The bypass cannot
+        // shorten the retention, because `keep_stronger_lock` has kept any later date of the copy.
         let modes = current.retention.as_ref().zip(desired.retention.as_ref());
         let governance = if modes.is_some_and(|((old, _), (new, _))| old != new) {
             Governance::Bypassed

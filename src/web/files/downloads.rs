@@ -1,5 +1,5 @@
 //! Downloads and previews. A browser cannot send a header when it follows a link or loads an image, so the console
-//! first asks for a ticket, and then passes that in a URL.
+//! first asks for a *ticket*, a short-lived token for one download, and then passes that in a URL.
 //!
 //! A preview is the only response in which a browser renders an object. Its content type comes from a fixed list, and
 //! never from the object. None of those types can run a script in the console's origin: images and media contain no

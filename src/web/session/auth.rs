@@ -103,8 +103,9 @@ impl Caller {
     }
 }
 
-/// Returns the admin port's throttle: an address may fail 10 times in a burst, and then 10 times a minute. The longest
-/// wait is short enough to leave time for the read barrier within the time limit of a call to core 0.
+/// Returns the admin port's throttle: an address may fail 10 times in a burst, and then 10 times a minute. The throttle
+/// waits within a call to core 0, so its longest wait must leave that call time to catch up with the leader (the read
+/// barrier).
 pub(crate) fn new_throttle() -> Throttle {
     let limits = ThrottleLimits {
         burst: 10,

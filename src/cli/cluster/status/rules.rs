@@ -65,6 +65,8 @@ fn row(rule: &Rule) -> [String; 9] {
             .map_or("none".to_owned(), |ms| duration(Duration::from_millis(ms))),
         rule.backlog.to_string(),
         rule.done.to_string(),
+        // The column "failed" counts the deferred entries: the notifications that are held back by a rejection, or the
+        // versions that could not be copied.
         replication
             .map_or(rule.held, |replication| replication.failed)
             .to_string(),

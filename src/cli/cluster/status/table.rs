@@ -60,6 +60,8 @@ pub fn write_status(page: &mut Page, status: &Status, listed: ListedDrives) {
 
     let members = &status.members;
     let mut by_name: Vec<&Member> = members.iter().collect();
+
+    // Sort by length first, so that node2 comes before node10.
     by_name.sort_by_key(|member| (member.name.len(), &member.name));
     let member_rows = by_name.into_iter().map(|member| {
         let is_faulty = !member.reachable || member.disk_fault.is_some();
@@ -198,7 +200,8 @@ fn has_problem(drive: &Drive) -> bool {
 
 /// Whether `status` lists the job: it is running, or has failed recently.
 fn is_notable(job: &Job) -> bool {
-    // The planner runs whenever one of its jobs does, so its row would add nothing.
+    // The job `REPAIR_JOB` plans the work of the other repair jobs, and runs whenever one of them does, so its row
+    // would add nothing.
     let is_working = job.running && job.name != REPAIR_JOB;
     is_working || job.error_within(RECENT_ERROR).is_some()
 }

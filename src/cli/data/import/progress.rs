@@ -10,7 +10,8 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
 const BAR_INTERVAL: Duration = Duration::from_millis(200);
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
-/// The requests for a version take about as long as the transfer of this many bytes.
+/// The overhead of the requests for one version, expressed as the number of bytes that could be transferred in the same
+/// time.
 const VERSION_COST_BYTES: u64 = 256 << 10;
 
 /// A number of versions, and of their bytes.

@@ -1,4 +1,5 @@
-//! Retries the deferred entries, in repeated passes over their rows.
+//! Retries the deferred entries, in repeated *passes* over their rows. A row is in the state `Waiting` before its first
+//! attempt, and in the state `Failed` after an attempt has failed. Each state has its own passes.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -200,8 +201,8 @@ pub(in crate::changes) async fn retry_deferred(
         }
         courier.wait_for_target().await;
 
-        // Reset the age and then save all changes, so that every row is either read by the pass or noted when it is
-        // added.
+        // The pass recomputes the age of the oldest row. Reset that age first, and then save all changes. Every row is
+        // then counted: either it is saved and the pass reads it, or it is added later and `defer` notes it.
         rows.seen_ms.set(None);
         worker.flush().await;
         let revision = worker.target_revision().ok_or(Stop::Released)?;
@@ -281,7 +282,8 @@ async fn pass<C: Courier>(
             return Ok(());
         };
 
-        // If order matters, a key's later rows are left to the task that has its first rows.
+        // If order matters, skip the last key's remaining rows. The task that has the key's first rows reads them
+        // itself.
         if C::KEEPS_ORDER
             && let Some(last) = records.last()
         {

@@ -1,4 +1,5 @@
-//! Feeds the queues from the change log, and advances the cursor.
+//! Feeds the queues from the change log, and advances the consumer's cursor. The tasks that this module starts are the
+//! *log tasks* of [`queues`](super).
 
 use std::rc::Rc;
 

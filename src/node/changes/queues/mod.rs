@@ -33,8 +33,8 @@ use super::worker::{Condition, Forever, Stop, Worker};
 pub(super) struct Entry {
     /// The record's `state` and `error` matter only if the entry is deferred.
     pub(super) record: DeferredRecord,
-    /// Whether the entry comes straight from the change log, and is a notification or announces the creation of a
-    /// version.
+    /// Whether the entry comes straight from the change log, rather than from a row or a scan. For replication, its
+    /// event must also announce the creation of a version or a delete marker.
     pub(super) is_new: bool,
 }
 
@@ -71,8 +71,8 @@ pub(super) trait Courier: Sized + 'static {
     /// Returns the entry for an event of the log.
     fn entry_of(&self, sequence: u64, event: EventRecord) -> Entry;
 
-    /// Called after each read of the log. It must advance the position past any events that were trimmed before they
-    /// were read. Returns whether the events just read may be processed; if not, they are read again.
+    /// Called after each read of the log. It must advance [`Queues::position`] past any events that were trimmed before
+    /// they were read. Returns whether the events just read may be processed; if not, they are read again.
     async fn review(&self, consumer: &ConsumerRecord, log: &ChangeLog) -> bool;
 
     /// Waits until a pass over the rows is worth making.

@@ -71,8 +71,9 @@ impl ListedCopies<'_> {
             return originals;
         }
 
-        // Other servers assign their own ids, so match by position: the objects must appear in the same order, and the
-        // newest version must be the current one.
+        // Servers other than Hamster assign their own version ids, so match by position: the objects must appear in the
+        // same order, and the newest version must be the current one. Either all versions are up to date, or all are
+        // returned.
         let kept = if self.kind == ReplicaKind::Unversioned {
             1
         } else {
@@ -103,7 +104,7 @@ impl ListedCopies<'_> {
                     && (copy.id != NULL || copy.modified_ms == original.modified_ms)
             }
             // A copy must not be older than its original, because an earlier object with the same bytes may have
-            // different metadata.
+            // different metadata. Compare whole seconds, because some servers list no milliseconds.
             ReplicaKind::Versioned | ReplicaKind::Unversioned => {
                 has_bytes && copy.modified_ms / 1000 >= original.modified_ms / 1000
             }

@@ -32,7 +32,7 @@ pub(super) fn count<'a>(
 }
 
 /// Estimates the seconds needed for `left`, given that `handled` took `elapsed`. `bandwidth` is the limit in bytes per
-/// second, or 0 for no limit.
+/// second, or 0 for no limit. Returns `None` if there is no basis for an estimate yet.
 fn seconds_left(
     left: VersionCount,
     handled: VersionCount,
@@ -47,7 +47,8 @@ fn seconds_left(
     let at_the_limit = limit.and_then(|limit| eta_seconds(left.bytes, limit));
 
     // A copy is counted only when it finishes, so the measured rate means little while more work is in progress than
-    // has finished.
+    // has finished. Until then, estimate from the bandwidth limit alone, and only if the work in progress takes more
+    // than a second at that limit.
     let under_way = work(left) / (left.versions / SCANNED_COPY_CONCURRENCY as u64).max(1);
     if work(handled) < under_way {
         if under_way <= bandwidth {
@@ -85,8 +86,8 @@ impl Replicator {
                 end_ms: None,
                 ..inherited
             }));
-            // Wait until the replica works. During an outage the nodes take turns as owner, and they need not all list
-            // the bucket.
+            // Wait until the replica works before listing the bucket. During an outage the nodes take turns as owner,
+            // and each of them would otherwise list it again.
             self.connection().await;
         }
 

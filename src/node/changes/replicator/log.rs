@@ -44,8 +44,8 @@ impl Courier for Replicator {
         }
     }
 
-    /// If the log has lost unread events, starts a scan to make up for them. A scan cannot find deleted versions, so
-    /// the events count as missed if the rule replicates removals.
+    /// If the log has lost unread events, starts a [scan](super::scan) of the bucket to make up for them. A scan cannot
+    /// find deleted versions, so the events count as missed if the rule replicates removals.
     async fn review(&self, consumer: &ConsumerRecord, log: &ChangeLog) -> bool {
         let from = self.queues.position.get();
         if log.trimmed <= from {

@@ -111,9 +111,10 @@ impl Replicator {
             }
         }
 
-        // At a server other than Hamster, the last copy to arrive becomes the current object. So check the current
-        // version again after any copy that may have been out of order, and at any server after a delete marker was
-        // removed.
+        // Finish with a step for the key's newest version in two cases. At a server other than Hamster, the last copy
+        // to arrive becomes the current object, so a copy that was out of order may have displaced the newest version.
+        // At any server, the removal of a delete marker makes an older version current, whose copy must not stay
+        // hidden.
         let is_in_order =
             kind == ReplicaKind::Versioned && entries.iter().all(|entry| entry.is_new);
         let is_restored = entries
@@ -214,9 +215,11 @@ impl Replicator {
             && version.blobs.iter().any(|blob| blob.key.is_some()))
     }
 
-    /// Whether to delete the copy of a version that no longer exists. Even if the rule does not delete versions, the
-    /// removal of a delete marker is replicated to a Hamster. The exception is a key whose objects have all been
-    /// deleted too, because removing the marker would make their copies reappear.
+    /// Whether to delete the copy of a version that no longer exists.
+    ///
+    /// If the rule deletes versions, every deletion is replicated. Otherwise only the removal of a delete marker is,
+    /// only to a Hamster, and only while the key still has an object here. Without such an object, removing the marker
+    /// would make the copies of deleted objects reappear.
     async fn follows_deletion(
         &self,
         record: &DeferredRecord,
@@ -237,7 +240,8 @@ impl Replicator {
     }
 
     /// Returns the current state of the rule and of a version. If `id` is `None`, the version is the newest that the
-    /// rule covers. The read passes the read barrier, which keeps a node that has lost its claim from acting.
+    /// rule covers. The read first catches up with the leader (the read barrier), so a node that has lost its claim
+    /// finds that out before it acts.
     async fn read_version(
         &self,
         key: &str,

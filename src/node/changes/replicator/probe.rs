@@ -16,7 +16,8 @@ use crate::limits::{JOB_POLL_INTERVAL, REPLICA_PROBE_INTERVAL};
 
 /// The minimum time between two probes.
 const PAUSE: Duration = Duration::from_millis(100);
-/// For this long after a successful probe, a permanent error is attributed to its version without probing again.
+/// For this long after a successful probe, a permanent error is attributed to the version being copied, without probing
+/// again.
 const TRUST: Duration = Duration::from_secs(1);
 
 /// A replica that has passed its last probe.
@@ -138,8 +139,8 @@ impl Replicator {
         let rule = consumer.rule.ok_or(Stop::Released)?;
         let verdict = replica.check_source(&bucket, metadata.bucket_identity(&bucket), &rule);
 
-        // A rejected rule publishes no downstream buckets, so that the other rules of a replication loop continue to
-        // work.
+        // Record the buckets that this rule's copies reach, directly or indirectly, by which other clusters detect a
+        // loop. A rejected rule records none. Otherwise all the other rules of the loop would be rejected too.
         let mut downstream = Vec::new();
         if verdict.is_ok() {
             downstream.push(replica.identity);
@@ -149,6 +150,7 @@ impl Replicator {
             worker.update(|progress| progress.downstream = downstream);
         }
 
+        // A new identity means that the replica may have lost its copies.
         let known = worker.progress(|progress| progress.replica);
         if verdict.is_ok() && known != Some(replica.identity) {
             if known.is_some() {

@@ -248,8 +248,9 @@ impl Replicator {
         let mut listing = ReplicaListing {
             after: walk.range.after_key.clone(),
             ahead: VecDeque::new(),
-            // Other servers do not list the ids of originals, so a match in their listing is only probably a copy. A
-            // verification accepts that for speed, but a scan does not use such a listing.
+            // Servers other than Hamster do not list the ids of originals, so a match in their listing is only probably
+            // a copy. A verification accepts that for speed. A scan does not, so it treats such a listing as already
+            // ended.
             has_ended: purpose == Purpose::Copy && kind != ReplicaKind::Hamster,
         };
 
@@ -352,6 +353,8 @@ impl Replicator {
             && listing.after.as_str() < key
             && self.scans.number() == walk.number
         {
+            // A scan does not need the replica's keys that the walk has already passed, so skip them. A verification
+            // must see them, to count the keys that exist only at the replica.
             if walk.purpose == Purpose::Copy {
                 listing.after = listing.after.clone().max(walk.last_key.borrow().clone());
             }
@@ -435,6 +438,7 @@ impl Replicator {
         Ok((keys, page.next.is_none()))
     }
 
+    /// Replicates the outdated versions of one key, and advances the walk's position.
     async fn visit(&self, walk: &Walk, key: &str, visit: Visit) -> Result<(), Stop> {
         let entries = &visit.entries;
         self.queues.reserve(key).await;

@@ -101,6 +101,8 @@ impl Replicator {
         // one is widespread.
         let accepted = known.filter(|loss| loss.is_widespread || !is_widespread);
         let accepted_ms = accepted.and_then(|loss| loss.acknowledged_ms);
+
+        // Unless the loss is widespread, also ignore the objects that a delete marker hides.
         suspects.retain(|suspect| {
             (is_widespread || !suspect.is_hidden) && Some(suspect.written_ms) > accepted_ms
         });
@@ -113,7 +115,8 @@ impl Replicator {
                     acknowledged_ms: None,
                 };
                 worker.update(|progress| progress.loss = Some(loss));
-                // Stay at this sample: if the reported key changes, its other objects may still be lost.
+                // Repeat this sample next time. If the reported object is overwritten or deleted, other objects of the
+                // sample may still be lost.
                 return Ok(after);
             }
         }
@@ -144,6 +147,8 @@ impl Replicator {
     /// rule's prefix, because MinIO rejects such a marker.
     fn marker_before(&self, key: &str) -> String {
         let mut marker = key.to_owned();
+
+        // Replace the last character with its predecessor, followed by `~`, the last printable ASCII character.
         if let Some(last) = marker.pop()
             && last.is_ascii_graphic()
         {

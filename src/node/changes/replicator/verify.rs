@@ -130,7 +130,7 @@ impl Replicator {
     }
 
     /// Whether a version is current here but not at the replica, even after the pending changes in the log have been
-    /// replicated.
+    /// replicated. The version also counts as differing if [`ATTEMPTS`] lookups fail while the replica otherwise works.
     pub(super) async fn differs(&self, key: &str, version: VersionSummary) -> Result<bool, Stop> {
         let mut failures = 0;
         let mut has_waited_for_log = false;
@@ -220,6 +220,7 @@ impl Replicator {
         self.update_verification(|verification| {
             for (key, original) in keys.into_iter().zip(originals) {
                 if original.is_none_or(|original| {
+                    // The only markers that such a rule does not cover are those that lifecycle rules have added.
                     let has_expired = self.rule.copies_markers && original.newer.is_some();
                     has_expired || (original.is_delete_marker() && original.sequence <= cursor)
                 }) {

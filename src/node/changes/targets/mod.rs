@@ -45,7 +45,7 @@ impl TargetRequest {
     /// Checks that the request defines a new target.
     ///
     /// # Errors
-    /// What is wrong, with the next step. The text has no secret.
+    /// Returns what is wrong with the request, with the operator's next step. The text never contains a secret.
     pub fn check_new(&self) -> Result<(), String> {
         definition::check_name(&self.name)?;
         definition::change(

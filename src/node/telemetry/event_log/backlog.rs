@@ -3,8 +3,9 @@
 //! Every line belongs to a [`Lane`], and each lane has its own limit, so that a flood in one lane does not displace the
 //! lines of another. Ordinary lines share one lane, and each access key has two lanes for its audit lines.
 //!
-//! An audit lane may hold up to a quarter of the space that is still free. One flooding key therefore takes a fifth of
-//! all space, and even thirty flooding keys leave some space for the others.
+//! An audit lane may hold up to a quarter of the space that is still free. One flooding lane therefore stops at a fifth
+//! of all space, which is a quarter of the remaining four fifths. Even thirty flooding lanes leave some space for the
+//! others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

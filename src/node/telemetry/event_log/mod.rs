@@ -320,8 +320,8 @@ impl EventLog {
     /// Writes the queued lines, and each report when it becomes due. Blocks for as long as the queue exists.
     fn write_lines(&self, lines: &flume::Receiver<Line>, out: &mut impl Write) {
         loop {
-            // No report is missed while this thread waits without a timeout, because a line is always queued before a
-            // report becomes due.
+            // No report is missed while this thread waits without a timeout. A report is scheduled only together with a
+            // queued line, or while the queue is full, so the thread wakes up and sees it.
             let report_at = self.state().report_at();
             let line = match report_at {
                 Some(report_at) => lines.recv_timeout(report_at - now()),
@@ -389,7 +389,7 @@ impl EventLog {
         state.counts.add(level, AUDIT);
         let (lane, admitted) = match name {
             // Only routine changes need a limit here. When a key makes too many other changes, the state machine slows
-            // it down.
+            // it down. Routine changes have a limiter of their own, apart from the key's other activity.
             CHANGE if fields.contains_key("routine") => {
                 let admitted = state.admit_activity(&format!("{key} (buckets)"), now());
                 (Lane::Activity(key), admitted)

@@ -25,7 +25,7 @@ use raft::state::record::{EncryptionRecord, HistoryRecord, PrefixRecord, UsageRe
 
 use super::traffic::Traffic;
 
-/// The name of the job that repairs and moves shards.
+/// The name of the job that plans the repair and the movement of shards.
 pub const REPAIR_JOB: &str = "planner";
 
 /// The disk and memory usage of the process; `None` where a value cannot be measured.

@@ -29,7 +29,7 @@ pub const OTHER: &str = "(other)";
 /// The maximum number of names that have a series, for buckets and for keys.
 pub const SERIES_MAX: usize = 1000;
 
-/// The number of names that a table remembers after a tick. All keys of a cluster fit.
+/// The number of names that a table remembers after a tick. It exceeds the maximum number of access keys in a cluster.
 const NAMES_KEPT: usize = 12_000;
 /// The maximum number of names that a table holds between two ticks. That many names take about 10 MiB.
 const NAMES_MAX: usize = 32_000;
