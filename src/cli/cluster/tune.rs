@@ -42,7 +42,7 @@ pub struct Flags {
     #[arg(long, value_name = "WINDOW|off", value_parser = parse_default_window)]
     default_history: Option<u64>,
     /// Allow web pages from this origin, such as https://app.example.com or '*', to use the buckets that have no CORS
-    /// rules; repeatable [default: off]
+    /// rules; repeatable. This replaces the earlier list [default: off]
     #[arg(long, value_name = "ORIGIN|off", value_delimiter = ',')]
     #[allow(rustdoc::bare_urls)]
     default_cors: Vec<String>,

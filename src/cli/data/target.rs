@@ -88,7 +88,8 @@ struct Settings {
     /// File with the CA certificates for the target's TLS, or `system` [default: system]
     #[arg(long, value_name = "FILE")]
     target_ca: Option<PathBuf>,
-    /// Let non-admin keys send the notifications of this bucket to the target, or of all buckets with '*'; repeatable
+    /// Let non-admin keys send the notifications of this bucket to the target, or of all buckets with '*'; repeatable.
+    /// With update, this replaces the earlier list
     #[arg(long, value_name = "BUCKET", value_delimiter = ',')]
     open_to: Vec<String>,
     /// Undo --open-to; the existing rules stay
@@ -103,7 +104,7 @@ struct Settings {
     /// Replace the key that signs the requests
     #[arg(long, help_heading = "Webhook")]
     new_signing_key: bool,
-    /// Bootstrap broker; repeatable
+    /// Bootstrap broker; repeatable. With update, this replaces the earlier list
     #[arg(
         long,
         value_name = "HOST:PORT",
@@ -255,7 +256,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
                 out,
                 &report,
                 &format!(
-                    "Acknowledged the gaps of {}.",
+                    "Cleared the warning about missed changes for {}.",
                     counted(report.rules, "rule")
                 ),
             )
@@ -350,7 +351,10 @@ fn describe(target: &TargetReport) -> String {
             "unencrypted",
             (server.allow_unencrypted == Some(true)).then(|| "allowed".to_owned()),
         ),
-        ("CA", target.has_ca.then(|| "its own".to_owned())),
+        (
+            "CA",
+            target.has_ca.then(|| "custom (--target-ca)".to_owned()),
+        ),
         (
             "open to",
             (!target.open_to.is_empty()).then(|| target.open_to.join(", ")),

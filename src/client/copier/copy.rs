@@ -520,7 +520,8 @@ impl VersionCopy<'_> {
             && !self.mode.keeps_upload(failure)
             && let Err(cause) = self.copier.target.abort(self.key, &upload_id)
         {
-            tracing::warn!(key = self.key, %cause, "cannot abort an upload at the replica");
+            tracing::warn!(key = self.key, %cause,
+                "cannot abort an upload at the replica: its parts take up space there until it is aborted");
         }
         result
     }

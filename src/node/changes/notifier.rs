@@ -446,7 +446,7 @@ impl Notifier {
         tracing::warn!(
             bucket = self.worker.bucket,
             count,
-            "notifications were missed, because the change log was full"
+            "notifications were missed, because the change log was full: see `hamster status`"
         );
         self.worker.update(|progress| progress.missed += count);
     }

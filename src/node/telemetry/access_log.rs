@@ -515,7 +515,7 @@ impl Sink {
             Ok(()) => self.failed = false,
             Err(error) if !self.failed => {
                 self.failed = true;
-                tracing::error!("cannot write the access log: {error}");
+                tracing::error!("cannot write the access log, so its lines may be lost: {error}");
             }
             Err(_) => {}
         }

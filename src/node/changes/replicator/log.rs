@@ -58,7 +58,7 @@ impl Courier for Replicator {
         tracing::warn!(
             bucket = self.worker.bucket,
             count,
-            "replication lists the bucket, because the change log was full"
+            "the change log was full and has dropped changes, so replication scans the bucket for the versions to copy"
         );
 
         self.rescan(Some(from), log.trimmed);

@@ -91,7 +91,8 @@ impl Replicator {
         let page = match self.list_replica(&self.marker_before(first)).await {
             Ok(page) => page,
             Err(error) => {
-                tracing::warn!(bucket = worker.bucket, %error, "cannot list the replica for a spot check");
+                tracing::warn!(bucket = worker.bucket, %error,
+                    "cannot list the replica, so this check for lost objects is skipped");
                 return Ok(next);
             }
         };
