@@ -39,7 +39,7 @@ const TLS_HANDSHAKE: u8 = 0x16;
 /// The pause before peeking again at a PROXY header that has only partly arrived.
 const PEEK_INTERVAL: Duration = Duration::from_millis(10);
 /// The [`fingerprint`] that groups the connections that have sent something, but no complete request head.
-const BEGUN: u64 = 1;
+const INCOMPLETE_HEAD_FINGERPRINT: u64 = 1;
 
 /// The connection of a request.
 #[derive(Clone)]
@@ -172,7 +172,7 @@ impl Listener {
         // The first byte distinguishes TLS from plain HTTP.
         let mut first = [0];
         within_head_timeout(socket.peek(&mut first)).await?;
-        connection.slot.set_fingerprint(BEGUN);
+        connection.slot.set_fingerprint(INCOMPLETE_HEAD_FINGERPRINT);
         match &self.tls {
             Some(tls) if first == [TLS_HANDSHAKE] => {
                 let acceptor = TlsAcceptor::from(tls.current());

@@ -13,7 +13,7 @@ use toml::Table;
 use super::buckets::Planner;
 use super::elements::{from_xml, to_xml};
 use super::file::Bucket;
-use super::steps::{Action, Phase, Step, Topic};
+use super::steps::{Action, GuardKind, Phase, Step};
 
 /// The flag of a public access block that rejects public policies.
 const BLOCK_POLICY: &str = "BlockPublicPolicy";
@@ -54,23 +54,23 @@ pub fn plan_access(planner: &mut Planner<'_, '_>, bucket: &Bucket) -> Result<()>
     let wanted = wanted_block(planner, bucket, &present);
     let is_public =
         !new_policy.is_empty() && Policy::stored(&new_policy, Holder::Bucket(name)).is_public();
-    let must_pass_block = is_public && !is_within(&new_policy, &old_policy);
+    let widens_public_policy = is_public && !is_within(&new_policy, &old_policy);
 
     // While the policy changes, the block has the flags of both the present and the wanted block. `BlockPublicPolicy`
     // is not added yet if it would reject the new policy.
     let mut during = present.clone();
     for flag in wanted.keys().filter(|flag| is_set(&wanted, flag)) {
-        if flag != BLOCK_POLICY || !must_pass_block {
+        if flag != BLOCK_POLICY || !widens_public_policy {
             during.insert(flag.clone(), true.into());
         }
     }
     if let Some(step) = block_step(planner, Phase::Restrictions, &during)? {
-        planner.add(step.providing([Topic::BucketRestrictions.of(name)]))?;
+        planner.add(step.providing([GuardKind::BucketRestrictions.of(name)]))?;
     }
 
     let guards = [
-        Topic::BucketRestrictions.of(name),
-        Topic::UsersOfBucket.of(name),
+        GuardKind::BucketRestrictions.of(name),
+        GuardKind::UsersOfBucket.of(name),
     ];
     let only_gives = is_within(&old_policy, &new_policy);
     let phase = if is_within(&new_policy, &old_policy) {
@@ -78,12 +78,12 @@ pub fn plan_access(planner: &mut Planner<'_, '_>, bucket: &Bucket) -> Result<()>
     } else if only_gives {
         Phase::BucketGrants
     } else {
-        Phase::Exchanges
+        Phase::Replacements
     };
 
     // If the file turns `BlockPublicPolicy` off, do that before storing the public policy.
     let lifts_block =
-        must_pass_block && is_set(&present, BLOCK_POLICY) && !is_set(&wanted, BLOCK_POLICY);
+        widens_public_policy && is_set(&present, BLOCK_POLICY) && !is_set(&wanted, BLOCK_POLICY);
     if lifts_block {
         during.insert(BLOCK_POLICY.to_owned(), false.into());
         if let Some(step) = block_step(planner, phase, &during)? {
@@ -115,20 +115,20 @@ pub fn plan_access(planner: &mut Planner<'_, '_>, bucket: &Bucket) -> Result<()>
             step = step.needing(guards.clone());
         }
         if phase != Phase::BucketGrants {
-            step = step.providing([Topic::BucketRestrictions.of(name)]);
+            step = step.providing([GuardKind::BucketRestrictions.of(name)]);
         }
         let may_fail_alone =
-            phase == Phase::Exchanges || matches!(step.action, Action::Conflict(_));
+            phase == Phase::Replacements || matches!(step.action, Action::Conflict(_));
         if may_fail_alone && let Some((fallback, _)) = fallback {
             step.fallback = Some(Box::new(fallback));
         }
-        planner.add(step.providing([Topic::Policy.of(name)]))?;
+        planner.add(step.providing([GuardKind::Policy.of(name)]))?;
     }
 
     // Set the final block only after the policy. If the block came first, it would reject a public policy in every
     // later run.
     match block_step(planner, Phase::BucketGrants, &wanted)? {
-        Some(step) => planner.add(step.needing(guards).needing([Topic::Policy.of(name)])),
+        Some(step) => planner.add(step.needing(guards).needing([GuardKind::Policy.of(name)])),
         None => Ok(()),
     }
 }
@@ -199,6 +199,8 @@ fn wanted_block(planner: &mut Planner<'_, '_>, bucket: &Bucket, present: &Table)
 
     let place = planner.place.at("public");
     let keeps_acls = honours_acls && !is_set(&wanted, IGNORE_ACLS);
+    let may_expect_privacy =
+        bucket.public == Some(false) || (has_public_acl && bucket.policy.is_some());
     if keeps_acls && has_public_acl && bucket.public == Some(false) {
         let why =
             "the bucket's ACL makes it public: set public-access-block.IgnorePublicAcls = true";
@@ -206,10 +208,8 @@ fn wanted_block(planner: &mut Planner<'_, '_>, bucket: &Bucket, present: &Table)
         planner
             .plan
             .steps
-            .push(conflict.providing([Topic::BucketRestrictions.of(&planner.bucket.name)]));
-    } else if keeps_acls
-        && (bucket.public == Some(false) || (has_public_acl && bucket.policy.is_some()))
-    {
+            .push(conflict.providing([GuardKind::BucketRestrictions.of(&planner.bucket.name)]));
+    } else if keeps_acls && may_expect_privacy {
         planner.plan.warnings.push(format!(
             "{place}: ACLs are on, so objects may still be public: set public-access-block.IgnorePublicAcls = true"
         ));

@@ -23,7 +23,7 @@ use super::elements::{from_xml, to_xml};
 use super::file::{Bucket, Place};
 use super::plan::Options;
 use super::state::State;
-use super::steps::{Action, Guard, Phase, Plan, Step, Topic};
+use super::steps::{Action, Guard, GuardKind, Phase, Plan, Step};
 use super::words;
 use crate::cli::values::{parse_bucket, parse_window};
 
@@ -107,7 +107,7 @@ pub struct Planner<'a, 'b> {
 impl Planner<'_, '_> {
     /// Adds a step that runs only if the bucket exists.
     pub fn add(&mut self, step: Step) -> Result<()> {
-        let step = step.needing([self.guard(Topic::Bucket)]);
+        let step = step.needing([self.guard(GuardKind::Bucket)]);
         self.plan.add(self.place, step)
     }
 
@@ -172,7 +172,11 @@ impl Planner<'_, '_> {
         };
         let mut step = Step::new(place, phase, self.title(), Action::Setting(request))
             .showing(words::setting(setting, old, &new))
-            .needing(targets.iter().map(|(target, _)| Topic::Target.of(target)));
+            .needing(
+                targets
+                    .iter()
+                    .map(|(target, _)| GuardKind::Target.of(target)),
+            );
         step.relies_on_earlier_steps = !self.state.buckets.contains_key(name);
         Ok(Some((step, new)))
     }
@@ -181,13 +185,13 @@ impl Planner<'_, '_> {
         format!("change the bucket {}", self.bucket.name)
     }
 
-    fn guard(&self, topic: Topic) -> Guard {
-        topic.of(&self.bucket.name)
+    fn guard(&self, kind: GuardKind) -> Guard {
+        kind.of(&self.bucket.name)
     }
 
     /// Returns the guards that a step provides if it makes the bucket keep deleted objects.
     fn retention_guards(&self) -> [Guard; 2] {
-        [Topic::Retention, Topic::BucketRestrictions].map(|topic| self.guard(topic))
+        [GuardKind::Retention, GuardKind::BucketRestrictions].map(|kind| self.guard(kind))
     }
 
     fn has(&self, setting: BucketSetting) -> bool {
@@ -232,7 +236,8 @@ impl Planner<'_, '_> {
                 )
             }
         };
-        let guards = [Topic::Bucket, Topic::BucketRestrictions].map(|topic| self.guard(topic));
+        let guards =
+            [GuardKind::Bucket, GuardKind::BucketRestrictions].map(|kind| self.guard(kind));
         self.plan.add(self.place, step.providing(guards))
     }
 
@@ -377,7 +382,7 @@ impl Planner<'_, '_> {
         // A retention that replaces another may be shorter, and so lets the bucket's users delete more.
         let replaces_retention = self.has_default_retention()?;
         let phase = if replaces_retention {
-            Phase::Exchanges
+            Phase::Replacements
         } else {
             Phase::Restrictions
         };
@@ -385,7 +390,7 @@ impl Planner<'_, '_> {
             return Ok(());
         };
 
-        let needs = replaces_retention.then(|| self.guard(Topic::UsersOfBucket));
+        let needs = replaces_retention.then(|| self.guard(GuardKind::UsersOfBucket));
         self.add(step.needing(needs).providing(self.retention_guards()))
     }
 
@@ -416,7 +421,7 @@ impl Planner<'_, '_> {
         };
 
         match step {
-            Some(step) => self.add(step.providing([self.guard(Topic::BucketRestrictions)])),
+            Some(step) => self.add(step.providing([self.guard(GuardKind::BucketRestrictions)])),
             None => Ok(()),
         }
     }
@@ -463,9 +468,9 @@ impl Planner<'_, '_> {
                 Step::new(self.place, phase, self.title(), Action::Quota(request)).showing([phrase])
             };
             let step = if is_restriction {
-                step(Phase::Restrictions).providing([self.guard(Topic::BucketRestrictions)])
+                step(Phase::Restrictions).providing([self.guard(GuardKind::BucketRestrictions)])
             } else {
-                step(Phase::BucketGrants).needing([self.guard(Topic::UsersOfBucket)])
+                step(Phase::BucketGrants).needing([self.guard(GuardKind::UsersOfBucket)])
             };
             self.add(step)?;
         }
@@ -524,7 +529,7 @@ impl Planner<'_, '_> {
             };
             // Lifecycle rules start deleting immediately, so the settings that keep deleted objects must come first.
             if setting == BucketSetting::Lifecycle && self.has(setting) {
-                step = step.needing([self.guard(Topic::Retention)]);
+                step = step.needing([self.guard(GuardKind::Retention)]);
             }
             if setting == BucketSetting::Replication && self.has(setting) && !self.keeps_versions()
             {
@@ -558,7 +563,7 @@ impl Planner<'_, '_> {
         }
 
         let guards =
-            [Topic::BucketRestrictions, Topic::UsersOfBucket].map(|topic| self.guard(topic));
+            [GuardKind::BucketRestrictions, GuardKind::UsersOfBucket].map(|kind| self.guard(kind));
         match self.change(
             Phase::BucketGrants,
             BucketSetting::Versioning,

@@ -15,7 +15,7 @@ use s3::iam::policy::{Holder, Policy};
 use super::file::{Key, Place};
 use super::plan::{Declared, Options};
 use super::state::State;
-use super::steps::{Action, Guard, Phase, Plan, Revocation, Step, Topic};
+use super::steps::{Action, Guard, GuardKind, Phase, Plan, Revocation, Step};
 use crate::cli::access::key::parse_expiry;
 use crate::cli::values::parse_period_ms;
 
@@ -269,8 +269,12 @@ impl Planner<'_> {
             pair.access_key_id
         );
         let step = Step::new(self.place, Phase::KeyGrants, title, Action::Key(request));
-        let reach = Reach::of(name, &[self.permissions()]).with_admitting_buckets(plan);
-        plan.add(self.place, step.showing(phrases).needing(reach.needed()))
+        let dependencies =
+            KeyDependencies::of(name, &[self.permissions()]).with_admitting_buckets(plan);
+        plan.add(
+            self.place,
+            step.showing(phrases).needing(dependencies.needed()),
+        )
     }
 
     /// Adds the step that gives an existing key its declared credentials. If they must not be set, the step only checks
@@ -300,15 +304,15 @@ impl Planner<'_> {
             Action::Credentials(request)
         };
 
-        let reach = self.reach(stored).with_admitting_buckets(plan);
+        let dependencies = self.dependencies(stored).with_admitting_buckets(plan);
         let step = Step::new(self.place, Phase::Secrets, self.title(), action);
-        plan.steps.push(step.providing(reach.provided()));
+        plan.steps.push(step.providing(dependencies.provided()));
     }
 
     /// Adds the steps that disable the key and change its expiry.
     fn plan_lifetime(&self, plan: &mut Plan, stored: &KeyReport) -> Result<()> {
         let name = &stored.name;
-        let reach = self.reach(stored).with_admitting_buckets(plan);
+        let dependencies = self.dependencies(stored).with_admitting_buckets(plan);
 
         match (self.request.is_disabled, stored.is_disabled()) {
             (None, true) => {
@@ -324,7 +328,7 @@ impl Planner<'_> {
                 let step = self
                     .step(stored, Phase::Secrets, request)
                     .showing(["disable it".to_owned()]);
-                plan.add(self.place, step.providing(reach.provided()))?;
+                plan.add(self.place, step.providing(dependencies.provided()))?;
             }
             _ => {}
         }
@@ -346,10 +350,10 @@ impl Planner<'_> {
         };
         let step = if is_earlier {
             self.step(stored, Phase::KeyRestrictions, request)
-                .providing(reach.provided())
+                .providing(dependencies.provided())
         } else {
             self.step(stored, Phase::KeyGrants, request)
-                .needing(reach.needed())
+                .needing(dependencies.needed())
         };
         plan.add(self.place, step.showing([phrase]))
     }
@@ -376,7 +380,7 @@ impl Planner<'_> {
             ));
         }
 
-        let reach = self.reach(stored);
+        let dependencies = self.dependencies(stored);
         let change = |phase, from: &Permissions, to: &Permissions| {
             let request = KeyRequest {
                 permissions: Some(to.clone()),
@@ -385,10 +389,12 @@ impl Planner<'_> {
             self.step(stored, phase, request)
                 .showing(rights::describe(from, to))
         };
-        let restriction =
-            |to: &Permissions| change(Phase::KeyRestrictions, &old, to).providing(reach.provided());
-        let grant =
-            |from: &Permissions| change(Phase::KeyGrants, from, &new).needing(reach.needed());
+        let restriction = |to: &Permissions| {
+            change(Phase::KeyRestrictions, &old, to).providing(dependencies.provided())
+        };
+        let grant = |from: &Permissions| {
+            change(Phase::KeyGrants, from, &new).needing(dependencies.needed())
+        };
 
         if rights::is_within(&new, &old) {
             return plan.add(self.place, restriction(&new));
@@ -400,12 +406,12 @@ impl Planner<'_> {
         // The change both removes and adds permissions. If no other step must run in between, do both in one operation,
         // so that no permission is missing even briefly.
         let common = rights::intersection(&old, &new);
-        if self.options.is_own_key(stored) || !reach.needed().iter().any(is_pending) {
-            let mut exchange = restriction(&new).needing(reach.needed());
+        if self.options.is_own_key(stored) || !dependencies.needed().iter().any(is_pending) {
+            let mut replacement = restriction(&new).needing(dependencies.needed());
             if !self.options.is_own_key(stored) {
-                exchange.fallback = Some(Box::new(restriction(&common)));
+                replacement.fallback = Some(Box::new(restriction(&common)));
             }
-            return plan.add(self.place, exchange);
+            return plan.add(self.place, replacement);
         }
 
         // Otherwise restrict the key to the common permissions first, and grant the new ones in the last phase.
@@ -437,8 +443,8 @@ impl Planner<'_> {
         self.request.permissions.clone().unwrap_or_default()
     }
 
-    fn reach(&self, stored: &KeyReport) -> Reach {
-        Reach::of(&stored.name, &[stored.permissions(), self.permissions()])
+    fn dependencies(&self, stored: &KeyReport) -> KeyDependencies {
+        KeyDependencies::of(&stored.name, &[stored.permissions(), self.permissions()])
     }
 
     fn spent_credentials(&self) -> String {
@@ -520,14 +526,15 @@ fn plan_revocations(
             )
         };
 
-        let reach = Reach::of(name, &[key.permissions()]).with_admitting_buckets(plan);
-        plan.steps.push(step.providing(reach.provided()));
+        let dependencies =
+            KeyDependencies::of(name, &[key.permissions()]).with_admitting_buckets(plan);
+        plan.steps.push(step.providing(dependencies.provided()));
     }
 }
 
 /// The keys and buckets whose changes must be ordered with the changes of one key, because together they determine what
 /// that key can do.
-struct Reach {
+struct KeyDependencies {
     name: String,
     /// The key's own name, or `*` if it may assume roles.
     keys: String,
@@ -535,10 +542,10 @@ struct Reach {
     buckets: Vec<String>,
 }
 
-impl Reach {
-    fn of(name: &str, permissions: &[Permissions]) -> Reach {
+impl KeyDependencies {
+    fn of(name: &str, permissions: &[Permissions]) -> KeyDependencies {
         let may_assume_roles = permissions.iter().any(rights::may_assume_roles);
-        Reach {
+        KeyDependencies {
             name: name.to_owned(),
             keys: if may_assume_roles { "*" } else { name }.to_owned(),
             buckets: permissions
@@ -550,7 +557,7 @@ impl Reach {
 
     /// Adds the buckets that admit the key regardless of its permissions. These buckets matter when the key starts or
     /// stops working.
-    fn with_admitting_buckets(mut self, plan: &Plan) -> Reach {
+    fn with_admitting_buckets(mut self, plan: &Plan) -> KeyDependencies {
         for (bucket, guest) in &plan.guests {
             if guest.as_ref().is_none_or(|guest| *guest == self.name) {
                 self.buckets.push(bucket.clone());
@@ -561,18 +568,18 @@ impl Reach {
 
     /// Returns the guards that a restriction of the key provides.
     fn provided(&self) -> Vec<Guard> {
-        self.guards(Topic::UsersOfBucket)
+        self.guards(GuardKind::UsersOfBucket)
     }
 
     /// Returns the guards that a grant to the key needs.
     fn needed(&self) -> Vec<Guard> {
-        self.guards(Topic::BucketRestrictions)
+        self.guards(GuardKind::BucketRestrictions)
     }
 
-    fn guards(&self, topic: Topic) -> Vec<Guard> {
-        let of_buckets = self.buckets.iter().map(|pattern| topic.of(pattern));
+    fn guards(&self, kind: GuardKind) -> Vec<Guard> {
+        let of_buckets = self.buckets.iter().map(|pattern| kind.of(pattern));
         of_buckets
-            .chain([Topic::KeyRestrictions.of(&self.keys)])
+            .chain([GuardKind::KeyRestrictions.of(&self.keys)])
             .collect()
     }
 }

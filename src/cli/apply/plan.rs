@@ -14,7 +14,7 @@ use s3::iam::principal::bucket_and_prefix;
 use super::at_start::SpentCredentials;
 use super::file::{Bucket, Contents, File, Key, Place, Target};
 use super::state::State;
-use super::steps::{Action, Phase, Plan, Step, Topic};
+use super::steps::{Action, GuardKind, Phase, Plan, Step};
 use super::{buckets, keys, quotas};
 
 /// What a plan depends on, besides the files and the cluster.
@@ -158,7 +158,7 @@ fn plan_encryption(plan: &mut Plan, files: &[File], state: &State) {
             Action::Encrypt,
         );
         plan.steps
-            .push(step.providing([Topic::BucketRestrictions.of("*")]));
+            .push(step.providing([GuardKind::BucketRestrictions.of("*")]));
     }
 
     if let Some(file) = first_with(false)
@@ -217,7 +217,7 @@ fn plan_target(
     // The users of a bucket can send its events to the targets that are open to it.
     let was_open = |bucket: &String| stored.is_some_and(|target| target.open_to.contains(bucket));
     let opened = request.open_to.iter().filter(|bucket| !was_open(bucket));
-    let guards = Vec::from_iter(opened.map(|bucket| Topic::UsersOfBucket.of(bucket)));
+    let guards = Vec::from_iter(opened.map(|bucket| GuardKind::UsersOfBucket.of(bucket)));
 
     let step = if stored.is_some() {
         Step::new(
@@ -244,6 +244,7 @@ fn plan_target(
     };
     plan.add(
         place,
-        step.needing(guards).providing([Topic::Target.of(&name)]),
+        step.needing(guards)
+            .providing([GuardKind::Target.of(&name)]),
     )
 }

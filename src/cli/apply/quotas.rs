@@ -6,7 +6,7 @@ use s3::iam::principal::bucket_and_prefix;
 
 use super::file::{Place, Quota, Size};
 use super::state::State;
-use super::steps::{Action, Phase, Plan, Step, Topic};
+use super::steps::{Action, GuardKind, Phase, Plan, Step};
 use super::words;
 
 /// Adds the step for a declared quota, unless the cluster already has that quota. `declared` lists the prefixes that
@@ -72,7 +72,7 @@ pub fn plan_quota(
     let step = Step::new(place, Phase::Restrictions, title, action).showing(phrases);
     plan.add(
         place,
-        step.providing([Topic::BucketRestrictions.of(buckets)]),
+        step.providing([GuardKind::BucketRestrictions.of(buckets)]),
     )
 }
 

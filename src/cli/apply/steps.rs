@@ -33,7 +33,7 @@ pub enum Phase {
     /// Creates and protects buckets, and removes permissions that buckets grant.
     Restrictions,
     /// Replaces a setting of a bucket with one that both removes and grants permissions.
-    Exchanges,
+    Replacements,
     /// Changes targets, and the settings that grant no permissions.
     Settings,
     /// Opens buckets, and removes their protections.
@@ -52,7 +52,7 @@ impl Phase {
 
 /// What a [`Guard`] is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Topic {
+pub enum GuardKind {
     /// The bucket exists.
     Bucket,
     /// The bucket has all of its declared restrictions.
@@ -72,23 +72,23 @@ pub enum Topic {
 /// A condition on which later steps rely.
 #[derive(Clone, Debug)]
 pub struct Guard {
-    topic: Topic,
+    kind: GuardKind,
     /// A pattern for the names to which the guard applies. As in a policy, `*`, `?` and `$` begin a variable part.
     pattern: String,
 }
 
-impl Topic {
+impl GuardKind {
     /// Returns the guard for the names that match a pattern.
     pub fn of(self, pattern: &str) -> Guard {
         Guard {
-            topic: self,
+            kind: self,
             pattern: pattern.to_owned(),
         }
     }
 }
 
 impl Guard {
-    /// Whether the two guards have the same topic, and a name could match both patterns.
+    /// Whether the two guards have the same kind, and a name could match both patterns.
     pub fn overlaps(&self, other: &Guard) -> bool {
         fn fixed_start(pattern: &str) -> (&str, bool) {
             match pattern.split_once(['*', '?', '$']) {
@@ -99,7 +99,7 @@ impl Guard {
 
         let (start, varies) = fixed_start(&self.pattern);
         let (other_start, other_varies) = fixed_start(&other.pattern);
-        self.topic == other.topic
+        self.kind == other.kind
             && (start == other_start
                 || (varies && other_start.starts_with(start))
                 || (other_varies && start.starts_with(other_start)))

@@ -89,7 +89,7 @@ fn wait(
 ) -> Result<StopVerdict> {
     let began = now();
     let mut served_at = began;
-    let mut needed_at = began;
+    let mut all_stopping_since = began;
     let mut report_at = began + FIRST_REPORT_DELAY;
 
     loop {
@@ -109,11 +109,11 @@ fn wait(
             .as_ref()
             .is_ok_and(|verdict| verdict.do_running_nodes_stop)
         {
-            needed_at = now();
+            all_stopping_since = now();
         }
 
-        let is_futile =
-            served_at.elapsed() >= UNREADY_TIMEOUT || needed_at.elapsed() >= ALL_STOPPING_TIMEOUT;
+        let is_futile = served_at.elapsed() >= UNREADY_TIMEOUT
+            || all_stopping_since.elapsed() >= ALL_STOPPING_TIMEOUT;
         if is_futile || began.elapsed() >= limit {
             return answer;
         }

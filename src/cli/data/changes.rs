@@ -26,6 +26,9 @@ const BURST_PAUSE_MAX_S: u64 = 60;
 /// The maximum number of bursts in the summary.
 const BURSTS_MAX: usize = 4;
 
+/// In a burst's weight, an older object counts this many times as much as a short-lived one.
+const OLDER_OBJECT_WEIGHT: u64 = 10;
+
 /// The flags that filter the changes.
 #[derive(clap::Args, Default)]
 pub struct Filter {
@@ -298,7 +301,7 @@ impl Burst {
     fn weight(&self) -> u64 {
         let older = (self.deleted + self.overwritten).saturating_sub(self.short_lived);
         let short_lived = if self.is_brief() { self.short_lived } else { 0 };
-        10 * older + short_lived
+        OLDER_OBJECT_WEIGHT * older + short_lived
     }
 
     fn text(&self) -> String {

@@ -290,12 +290,11 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
     // The labels and `--replaces` describe a new node, so they normally need a token or peers. Labels are also accepted
     // if they match the existing node, or if the data directory is lost and the node will be restored from its drives.
     let is_lost = identity::is_absent(&serve.data_dir) && drives::owner(&serve.drive)?.is_some();
+    let describes_new_node = || {
+        join_flags.replaces.is_some() || (!is_lost && !labels_match_node(&labels, &serve.data_dir))
+    };
     let token = match join_flags.token.read() {
-        Ok(None)
-            if peers.is_empty()
-                && (join_flags.replaces.is_some()
-                    || !(is_lost || labels_match_node(&labels, &serve.data_dir))) =>
-        {
+        Ok(None) if peers.is_empty() && describes_new_node() => {
             return Err(Error::usage(
                 "--node, --host, --zone, --capacity and --replaces describe a new node: add \
                  --token",

@@ -32,7 +32,7 @@ const DOCUMENT_BYTES_MAX: u64 = 32 << 20;
 const ERROR_BYTES_MAX: u64 = 64 << 10;
 /// How long to wait for the response headers after the request has been sent. The time allowed for a transfer does not
 /// extend this limit.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(120);
+const RESPONSE_HEADERS_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long to wait for the body of the response to a write. AWS may take several minutes to complete an upload.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(900);
 
@@ -396,7 +396,7 @@ impl Call<'_> {
         let request = agent
             .configure_request(request)
             .timeout_global(Some(limit))
-            .timeout_recv_response(Some(HEAD_TIMEOUT))
+            .timeout_recv_response(Some(RESPONSE_HEADERS_TIMEOUT))
             .timeout_recv_body((self.method != "GET").then_some(RESULT_TIMEOUT))
             .build();
         let response = agent

@@ -180,8 +180,8 @@ impl<'a> RemoteBucket<'a> {
 
                 // Hamster sets byte 8 of the id (hexadecimal digits 16 and 17) to 0xff in the uploads that a copier has
                 // marked.
-                let is_from_import = upload_id.get(16..18) == Some("ff");
-                if is_from_import {
+                let is_marked = upload_id.get(16..18) == Some("ff");
+                if is_marked {
                     uploads.push(Upload {
                         key: key.clone(),
                         upload_id: upload_id.clone(),

@@ -90,7 +90,7 @@ fn stored(record: DeferredRecord) -> Entry {
 }
 
 impl Courier for Notifier {
-    const PLACES: usize = NOTIFICATION_CONCURRENCY;
+    const SLOTS: usize = NOTIFICATION_CONCURRENCY;
     const KEEPS_ORDER: bool = true;
 
     fn queues(&self) -> &Queues {
@@ -107,7 +107,7 @@ impl Courier for Notifier {
         };
         Ok(Pace {
             page,
-            window: page,
+            unfinished_max: page,
             keys,
         })
     }

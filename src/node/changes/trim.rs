@@ -70,10 +70,12 @@ impl Trim {
 
         // The command also removes the watchers' expired lease on the log, finished consumers and an unused log, so it
         // may be needed even if there are no events to trim.
-        let needs_tidying = match log.watch {
+        let is_lease_or_log_unused = match log.watch {
             Some(watch) => watch.until_ms <= now_ms,
             None => consumers.is_empty(),
-        } || records.any(|record| record.is_removable(epoch));
+        };
+        let needs_tidying =
+            is_lease_or_log_unused || records.any(|record| record.is_removable(epoch));
         let commands = count.div_ceil(TRIM_EVENTS).max(needs_tidying.into());
 
         for _ in 0..commands.min(COMMANDS_PER_TURN) {

@@ -246,8 +246,8 @@ fn self_service(documents: &[Document]) -> Vec<SelfService> {
 
     let mut allowed = Vec::new();
     for (service, action, is_implied) in SELF_SERVICE {
-        if (is_allowed(action) || (is_implied && is_allowed(CREATE_ACCOUNT))) && !is_denied(action)
-        {
+        let is_granted = is_allowed(action) || (is_implied && is_allowed(CREATE_ACCOUNT));
+        if is_granted && !is_denied(action) {
             allowed.push(service);
         }
     }

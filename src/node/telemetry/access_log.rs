@@ -47,6 +47,8 @@ pub struct AccessLog {
 
 /// Maximum number of lines queued for the writer.
 const LINES_MAX: usize = 8192;
+/// The size of the writer's buffer, in bytes.
+const BUFFER_BYTES: usize = 64 << 10;
 /// Maximum length of the user agent in a line, in bytes before escaping.
 const USER_AGENT_BYTES_MAX: usize = 256;
 /// Maximum length of the path, the query and other long fields in a line, each in bytes before escaping.
@@ -481,7 +483,7 @@ impl Sink {
         };
         Ok(Self {
             path,
-            file: BufWriter::with_capacity(64 * 1024, file),
+            file: BufWriter::with_capacity(BUFFER_BYTES, file),
             inode,
             failed: false,
         })
@@ -504,7 +506,7 @@ impl Sink {
             return;
         }
         if let Ok((file, inode)) = append(path) {
-            self.file = BufWriter::with_capacity(64 * 1024, Box::new(file));
+            self.file = BufWriter::with_capacity(BUFFER_BYTES, Box::new(file));
             self.inode = inode;
         }
     }

@@ -80,7 +80,7 @@ pub(super) fn describes_copy(headers: &HeaderMap, original: &VersionSummary) -> 
 
 /// The newest versions of a key at the replica.
 #[derive(Default)]
-struct Top {
+struct NewestVersions {
     /// The last object.
     object: Option<Object>,
     /// The last delete marker, if it hides that object.
@@ -116,24 +116,24 @@ impl Key<'_> {
 
     /// Returns the key's last object, and the marker that hides it. With [`Absence::Presumed`], a 404 counts as a key
     /// without versions, although it may be a delete marker that the server does not report as one.
-    fn top(&self, absence: Absence) -> Result<Top> {
+    fn newest(&self, absence: Absence) -> Result<NewestVersions> {
         match self.replica.head(self.key, None, absence)? {
             Head::Object(headers) => {
                 let object = Some(Object::of(&headers)?);
-                return Ok(Top {
+                return Ok(NewestVersions {
                     object,
                     marker: None,
                 });
             }
-            Head::Nothing if absence == Absence::Presumed => return Ok(Top::default()),
-            _ if !self.replica.is_versioned => return Ok(Top::default()),
+            Head::Nothing if absence == Absence::Presumed => return Ok(NewestVersions::default()),
+            _ if !self.replica.is_versioned => return Ok(NewestVersions::default()),
             Head::Nothing | Head::Marker => {}
         }
 
         // A HEAD does not show what a delete marker hides, so list the newest versions.
         let newest = self.lister().newest_of(self.key)?;
         let object = newest.iter().rfind(|version| !version.is_marker);
-        Ok(Top {
+        Ok(NewestVersions {
             object: object.map(|version| self.head(version)).transpose()?,
             marker: newest.last().filter(|version| version.is_marker).cloned(),
         })
@@ -175,7 +175,7 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Result<bool> {
     } else {
         Absence::Confirmed
     };
-    let Top { object, marker } = key.top(absence)?;
+    let NewestVersions { object, marker } = key.newest(absence)?;
     if original.is_delete_marker && (object.is_none() || marker.is_some()) {
         return Ok(false);
     }
@@ -250,7 +250,7 @@ pub(super) fn delete(
     if deleted.is_delete_marker {
         // A marker cannot carry its original's id, so it can be identified only if it is current and hides an older
         // object.
-        let Top { object, marker } = key.top(Absence::Confirmed)?;
+        let NewestVersions { object, marker } = key.newest(Absence::Confirmed)?;
         if object.is_some_and(|object| object.original < Some(deleted.version_id)) {
             copies.extend(marker);
         }
@@ -261,7 +261,7 @@ pub(super) fn delete(
             }
         }
     } else if let Some(object) = key
-        .top(Absence::Confirmed)?
+        .newest(Absence::Confirmed)?
         .object
         .filter(|object| object.is_copy_of(deleted))
     {

@@ -20,7 +20,7 @@ use s3::http::time::iso8601_string;
 use serde::Serialize;
 
 use self::page::{Page, WIDTH};
-use self::table::ListedDrives;
+use self::table::ListedRows;
 use crate::cli::Out;
 use crate::cli::environment::environment;
 use crate::cli::remote::Remote;
@@ -96,7 +96,7 @@ pub fn run(
     }
 
     if !watch {
-        let mut text = render(&report, Window::of_output(), ListedDrives::All, cores);
+        let mut text = render(&report, TerminalSize::of_output(), ListedRows::All, cores);
         if report.status.health.status() != Severity::Ok
             && text.contains("`hamster")
             && let Some(flag) = remote.connection.required_flag()
@@ -110,11 +110,11 @@ pub fn run(
     let mut latest = Ok(report);
     loop {
         // The window may have been resized.
-        let window = Window::of_output();
+        let window = TerminalSize::of_output();
         let listed = if window.is_some() {
-            ListedDrives::Faulty
+            ListedRows::Faulty
         } else {
-            ListedDrives::All
+            ListedRows::All
         };
 
         let text = match latest {
@@ -148,24 +148,24 @@ fn selected_nodes<'a>(status: &'a Status, name: &str) -> Vec<&'a Member> {
 
 /// The size of a terminal, in characters.
 #[derive(Clone, Copy)]
-struct Window {
+struct TerminalSize {
     rows: usize,
     columns: usize,
 }
 
-impl Window {
+impl TerminalSize {
     /// Returns the window of the standard output, if that is a terminal.
-    fn of_output() -> Option<Window> {
+    fn of_output() -> Option<TerminalSize> {
         let output = std::io::stdout();
         if !output.is_terminal() {
             return None;
         }
         Some(match rustix::termios::tcgetwinsize(&output) {
-            Ok(size) if size.ws_row > 2 && size.ws_col > 1 => Window {
+            Ok(size) if size.ws_row > 2 && size.ws_col > 1 => TerminalSize {
                 rows: size.ws_row.into(),
                 columns: size.ws_col.into(),
             },
-            _ => Window {
+            _ => TerminalSize {
                 rows: usize::MAX,
                 columns: usize::MAX,
             },
@@ -173,7 +173,7 @@ impl Window {
     }
 }
 
-fn page_for(window: Option<Window>) -> Page {
+fn page_for(window: Option<TerminalSize>) -> Page {
     // Leave the last column empty, because erasing the rest of a line would also erase a character in that column.
     Page::with_width(window.map_or(WIDTH, |window| window.columns - 1))
 }
@@ -182,8 +182,8 @@ fn page_for(window: Option<Window>) -> Page {
 /// (<https://no-color.org>).
 fn render(
     Report { status, traffic }: &Report,
-    window: Option<Window>,
-    listed: ListedDrives,
+    window: Option<TerminalSize>,
+    listed: ListedRows,
     cores: Option<&str>,
 ) -> String {
     let mut page = page_for(window);
@@ -206,7 +206,7 @@ fn render(
 
 /// Builds one frame of `--watch`: the current time, followed by the text. On a terminal, the frame is truncated to the
 /// window, and overwrites the previous frame.
-fn frame(text: &str, window: Option<Window>) -> String {
+fn frame(text: &str, window: Option<TerminalSize>) -> String {
     let text = format!("{}\n{}", iso8601_string(unix_ms()), text.trim_end());
     let Some(window) = window else {
         return format!("{text}\n");

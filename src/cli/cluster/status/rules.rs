@@ -18,11 +18,12 @@ pub fn has_problem(rule: &Rule) -> bool {
         .replication
         .as_ref()
         .is_some_and(|replication| replication.failed > 0);
-    rule.state() >= RuleState::Resynchronising
-        || has_failures
-        || rule.held > 0
-        || rule.missed > 0
-        || rule.was_recovered
+    let is_in_bad_state = matches!(
+        rule.state(),
+        RuleState::Resynchronising | RuleState::Failing | RuleState::Incomplete
+    );
+
+    is_in_bad_state || has_failures || rule.held > 0 || rule.missed > 0 || rule.was_recovered
 }
 
 /// Writes the table, unless there is no rule.

@@ -41,14 +41,14 @@ const CLASS_HEADS: [&str; 8] = [
 
 /// Which drives and rules `status` lists.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum ListedDrives {
+pub enum ListedRows {
     All,
     /// Only the drives and rules that have a problem, to save space on the screen.
     Faulty,
 }
 
 /// Writes the status: the verdict, the data, the nodes and their drives, the rules and the jobs.
-pub fn write_status(page: &mut Page, status: &Status, listed: ListedDrives) {
+pub fn write_status(page: &mut Page, status: &Status, listed: ListedRows) {
     write_health(page, &status.health);
 
     page.text.push('\n');
@@ -84,7 +84,7 @@ pub fn write_status(page: &mut Page, status: &Status, listed: ListedDrives) {
         status
             .rules
             .iter()
-            .filter(|rule| listed == ListedDrives::All || rules::has_problem(rule)),
+            .filter(|rule| listed == ListedRows::All || rules::has_problem(rule)),
     );
     let notable_jobs: Vec<&Job> = status.jobs.iter().filter(|job| is_notable(job)).collect();
     write_jobs(page, status, &notable_jobs);
@@ -143,7 +143,7 @@ fn write_classes(page: &mut Page, classes: &[Class]) {
 /// A drive with its member, and the colour of its row.
 type ListedDrive<'a> = (&'a Member, &'a Drive, Option<Severity>);
 
-fn write_drives(page: &mut Page, members: &[Member], listed: ListedDrives) {
+fn write_drives(page: &mut Page, members: &[Member], listed: ListedRows) {
     let mut drives = Vec::new();
     for member in members {
         for drive in &member.drives {
@@ -151,7 +151,7 @@ fn write_drives(page: &mut Page, members: &[Member], listed: ListedDrives) {
                 drives.push((member, drive, Some(Severity::Error)));
             } else if has_problem(drive) {
                 drives.push((member, drive, Some(Severity::Warn)));
-            } else if listed == ListedDrives::All {
+            } else if listed == ListedRows::All {
                 drives.push((member, drive, None));
             }
         }
@@ -682,7 +682,7 @@ mod tests {
 
     fn table(status: &Status) -> String {
         let mut page = Page::default();
-        write_status(&mut page, status, ListedDrives::All);
+        write_status(&mut page, status, ListedRows::All);
         page.text
     }
 

@@ -25,14 +25,14 @@ const RETRY_PAUSE_FACTOR: u32 = 4;
 
 /// The age of the rows in one state. Times are in milliseconds since 1970.
 #[derive(Default)]
-struct Rows {
+struct RowAges {
     /// No row is older than this; `None` if there is no row.
     since_ms: Cell<Option<u64>>,
     /// The time of the oldest row that the current pass has seen, or that was added since the pass started.
     seen_ms: Cell<Option<u64>>,
 }
 
-impl Rows {
+impl RowAges {
     fn note(&self, since_ms: u64) {
         for oldest in [&self.since_ms, &self.seen_ms] {
             oldest.set(Some(oldest.get().map_or(since_ms, |ms| ms.min(since_ms))));
@@ -43,7 +43,7 @@ impl Rows {
 /// What the worker keeps in memory about the deferred entries.
 pub(super) struct State {
     /// Indexed by [`DeferredState`].
-    rows: [Rows; 2],
+    rows: [RowAges; 2],
     added: Condition,
     /// Whether a failed entry has succeeded since the last pass.
     has_recovered: Cell<bool>,
@@ -52,7 +52,7 @@ pub(super) struct State {
 impl State {
     pub(super) fn new(consumer: &ConsumerRecord) -> State {
         let rows = [consumer.waiting, consumer.failed].map(|count| {
-            let rows = Rows::default();
+            let rows = RowAges::default();
             if count > 0 {
                 rows.note(
                     consumer
@@ -188,7 +188,7 @@ pub(in crate::changes) async fn retry_deferred(
     let worker = &queues.worker;
     let deferred = &queues.deferred;
     let rows = &deferred.rows[state as usize];
-    let places = Semaphore::new(DEFERRED_COPY_CONCURRENCY);
+    let slots = Semaphore::new(DEFERRED_COPY_CONCURRENCY);
     let mut failures = 1;
 
     loop {
@@ -207,7 +207,7 @@ pub(in crate::changes) async fn retry_deferred(
         worker.flush().await;
         let revision = worker.target_revision().ok_or(Stop::Released)?;
         let began = now();
-        pass(courier, state, &places).await?;
+        pass(courier, state, &slots).await?;
         rows.since_ms.set(rows.seen_ms.get());
         queues.publish_age();
 
@@ -247,7 +247,7 @@ pub(in crate::changes) async fn retry_deferred(
 async fn pass<C: Courier>(
     courier: &Rc<C>,
     state: DeferredState,
-    places: &Semaphore,
+    slots: &Semaphore,
 ) -> Result<(), Stop> {
     let queues = courier.queues();
     let worker = &queues.worker;
@@ -264,7 +264,7 @@ async fn pass<C: Courier>(
         by_key.retain(|of_key| !queues.reserved.borrow().contains(&of_key[0].key));
         for group in by_key.chunks(courier.pace()?.keys) {
             worker.wait_for_room().await;
-            let place = places.acquire(1).await;
+            let slot = slots.acquire(1).await;
 
             // Check the reservations again, because a key may have been reserved during the waits.
             let mut taken = Vec::new();
@@ -274,7 +274,7 @@ async fn pass<C: Courier>(
                 }
             }
             if !taken.is_empty() {
-                courier.start_task(place, async move |courier| courier.retry(taken).await);
+                courier.start_task(slot, async move |courier| courier.retry(taken).await);
             }
         }
 

@@ -13,11 +13,11 @@ pub(in crate::changes) async fn follow_log<C: Courier>(courier: &Rc<C>) -> Forev
     let queues = courier.queues();
     let worker = &queues.worker;
     let mut signal = worker.metadata().log_signal(&worker.bucket);
-    let places = Semaphore::new(C::PLACES);
+    let slots = Semaphore::new(C::SLOTS);
 
     loop {
         let pace = courier.pace()?;
-        queues.wait_for_fewer_than(pace.window).await;
+        queues.wait_for_fewer_than(pace.unfinished_max).await;
         worker.wait_for_room().await;
         let (consumer, page) = worker.read(queues.position.get(), pace.page).await?;
         let log = page.log.ok_or(Stop::Released)?;
@@ -37,8 +37,8 @@ pub(in crate::changes) async fn follow_log<C: Courier>(courier: &Rc<C>) -> Forev
         queues.advance_cursor();
 
         for keys in keys.chunks(pace.keys).map(<[String]>::to_vec) {
-            let place = places.acquire(1).await;
-            courier.start_task(place, async move |courier| drain(courier, keys).await);
+            let slot = slots.acquire(1).await;
+            courier.start_task(slot, async move |courier| drain(courier, keys).await);
         }
 
         if is_at_end {

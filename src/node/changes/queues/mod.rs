@@ -52,15 +52,15 @@ pub(super) struct Pace {
     /// The number of events that are read at a time.
     pub(super) page: usize,
     /// No page is read while this many entries of the log are unfinished.
-    pub(super) window: usize,
+    pub(super) unfinished_max: usize,
     /// The maximum number of keys that one task takes.
     pub(super) keys: usize,
 }
 
 /// Carries entries to a target. It receives the entries of each key together, oldest first.
 pub(super) trait Courier: Sized + 'static {
-    /// The maximum number of log tasks that run concurrently. Each task occupies one *place*.
-    const PLACES: usize;
+    /// The maximum number of log tasks that run concurrently. Each task occupies one *slot*.
+    const SLOTS: usize;
     /// Whether a row must wait for the earlier rows of its key. If so, a pass offers only the first rows of each key.
     const KEEPS_ORDER: bool;
 
@@ -89,16 +89,16 @@ pub(super) trait Courier: Sized + 'static {
     /// Retries deferred entries. The caller has reserved their keys, and this method releases them.
     async fn retry(&self, records: Vec<DeferredRecord>) -> Result<(), Stop>;
 
-    /// Spawns a task that holds `place` until the task finishes or the worker stops. An error in the task stops the
+    /// Spawns a task that holds `slot` until the task finishes or the worker stops. An error in the task stops the
     /// worker.
     fn start_task(
         self: &Rc<Self>,
-        place: Permit,
+        slot: Permit,
         task: impl AsyncFnOnce(&Self) -> Result<(), Stop> + 'static,
     ) {
         let courier = self.clone();
         spawn(async move {
-            let _place = place;
+            let _slot = slot;
             let queues = courier.queues();
             let stopped = async {
                 queues.wait_for_stop().await;

@@ -13,7 +13,7 @@ use crate::limits::{
 };
 
 impl Courier for Replicator {
-    const PLACES: usize = LOGGED_COPY_CONCURRENCY;
+    const SLOTS: usize = LOGGED_COPY_CONCURRENCY;
     const KEEPS_ORDER: bool = false;
 
     fn queues(&self) -> &Queues {
@@ -23,7 +23,7 @@ impl Courier for Replicator {
     fn pace(&self) -> Result<Pace, Stop> {
         Ok(Pace {
             page: REPLICATION_PAGE_EVENTS,
-            window: REPLICATION_WINDOW_EVENTS,
+            unfinished_max: REPLICATION_WINDOW_EVENTS,
             keys: 1,
         })
     }
@@ -73,7 +73,7 @@ impl Courier for Replicator {
         self.connection().await;
     }
 
-    /// Replicates the entries of one key. Defers them instead if they would occupy a place for a long time, because a
+    /// Replicates the entries of one key. Defers them instead if they would occupy a slot for a long time, because a
     /// version is large or because the key has older versions that the scan has yet to copy.
     async fn handle(&self, entries: Vec<Entry>) -> Result<(), Stop> {
         let key = &entries[0].record.key;

@@ -15,10 +15,10 @@ use crate::changes::worker::{Condition, Forever, Stop, with_retries};
 use crate::limits::{JOB_POLL_INTERVAL, REPLICA_PROBE_INTERVAL};
 
 /// The minimum time between two probes.
-const PAUSE: Duration = Duration::from_millis(100);
+const PROBE_PAUSE_MIN: Duration = Duration::from_millis(100);
 /// For this long after a successful probe, a permanent error is attributed to the version being copied, without probing
 /// again.
-const TRUST: Duration = Duration::from_secs(1);
+const PROBE_VALIDITY: Duration = Duration::from_secs(1);
 
 /// A replica that has passed its last probe.
 pub(super) struct Connection {
@@ -67,7 +67,7 @@ impl Replicator {
         };
 
         // Wait for a probe that starts after the failure. A probe that is already running may predate the outage.
-        if error.is_transient || probed_at.elapsed() > TRUST {
+        if error.is_transient || probed_at.elapsed() > PROBE_VALIDITY {
             let next = prober.begun.get() + 1;
             prober.wanted.set(next);
             prober.condition.changed();
@@ -111,7 +111,7 @@ impl Replicator {
 
             // Wait until the next probe is due or requested, or until the target changes.
             let due = now() + REPLICA_PROBE_INTERVAL;
-            sleep(PAUSE).await;
+            sleep(PROBE_PAUSE_MIN).await;
             let is_wanted = || prober.wanted.get() > prober.ended.get();
             while now() < due && self.worker.target_revision() == Some(target.revision) {
                 if timeout(JOB_POLL_INTERVAL, prober.condition.wait_until(is_wanted))

@@ -208,17 +208,17 @@ impl Replicator {
     /// spot checks.
     pub(super) async fn keep_scanning(self: &Rc<Self>) -> Forever {
         let worker = &self.worker;
-        let places = Semaphore::new(SCANNED_COPY_CONCURRENCY);
+        let slots = Semaphore::new(SCANNED_COPY_CONCURRENCY);
         let mut checked_key = String::new();
         loop {
             self.connection().await;
             let number = self.scans.number();
             if let Some(scan) = worker.progress(|progress| progress.scan.clone()) {
-                if self.walk(scan, Purpose::Copy, &places).await? {
+                if self.walk(scan, Purpose::Copy, &slots).await? {
                     worker.update(|progress| progress.scan = None);
                 }
             } else if let Some(verification) = worker.progress(verify::running) {
-                self.continue_verification(verification, &places).await?;
+                self.continue_verification(verification, &slots).await?;
             } else {
                 let began = now();
                 checked_key = self.spot_check(checked_key).await?;
@@ -233,7 +233,7 @@ impl Replicator {
         self: &Rc<Self>,
         range: Scan,
         purpose: Purpose,
-        places: &Semaphore,
+        slots: &Semaphore,
     ) -> Result<bool, Stop> {
         let walk = Rc::new(Walk {
             last_key: RefCell::new(range.after_key.clone()),
@@ -268,11 +268,11 @@ impl Replicator {
                 };
 
                 self.worker.wait_for_room().await;
-                let place = places.acquire(1).await;
+                let slot = slots.acquire(1).await;
                 let previous = walk.last_key.replace(key.clone());
                 walk.in_flight.borrow_mut().insert(key.clone(), previous);
                 let walk = walk.clone();
-                self.start_task(place, async move |replicator| {
+                self.start_task(slot, async move |replicator| {
                     replicator.visit(&walk, &key, visit).await
                 });
             }

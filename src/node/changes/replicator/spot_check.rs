@@ -48,12 +48,12 @@ fn suspects(mut sample: Vec<Object>, page: &KeyPage) -> (Vec<Suspect>, bool) {
     let size = sample.len();
     let mut suspects = Vec::new();
     for (key, original) in sample {
-        let place = page
+        let index = page
             .key_versions
             .binary_search_by(|listed| listed.key.cmp(&key));
-        let top = place
+        let top = index
             .ok()
-            .and_then(|place| page.key_versions[place].versions.last());
+            .and_then(|index| page.key_versions[index].versions.last());
         if top.is_none_or(|top| top.is_marker && !top.expires(original.version.version_id)) {
             suspects.push(Suspect {
                 key,

@@ -68,7 +68,7 @@ impl Replicator {
     pub(super) async fn continue_verification(
         self: &Rc<Self>,
         verification: Verification,
-        places: &Semaphore,
+        slots: &Semaphore,
     ) -> Result<(), Stop> {
         match verification.phase() {
             VerificationPhase::Source | VerificationPhase::Replica => {
@@ -78,7 +78,7 @@ impl Replicator {
                     until: verification.until,
                     since_ms: verification.started_ms,
                 };
-                if self.walk(range, Purpose::Verify, places).await? {
+                if self.walk(range, Purpose::Verify, slots).await? {
                     // The walk has skipped versions that changed after the verification started, although they may have
                     // existed at its start. So the next phase must wait for the log up to its current end.
                     let until = self.end_of_log().await?;
