@@ -108,8 +108,12 @@ are never shown. If a target fails, the cluster retries, and the target catches 
         description: "\
 `status` shows for each rule:
 
+  state    active; scanning (copying the existing versions); resynchronising (searching for the
+           versions whose changes were dropped from a full change log); failing (requests to the
+           target fail); incomplete (the replica has lost objects); or removed (still finishing)
   lag      age of the oldest change that has not reached the replica
   backlog  changes that the rule has yet to handle
+  done     versions that were copied or updated
   failed   versions that could not be copied, and are being retried
   missed   changes that were dropped from a full change log, if the rule copies deletions
 
@@ -142,7 +146,7 @@ change.",
         name: "backup",
         summary: "Write a backup of the metadata while the cluster runs",
         description: "\
-The file is a snapshot of all buckets, object names, versions, locks, settings and shard locations.
+The file contains all buckets, object names, versions, locks, settings and shard locations.
 It contains no object data and no private keys. `hamster recover --from` restores the metadata from
 it; the object data must come from the surviving drives.",
         examples: &["hamster backup /mnt/safe/hamster.backup --data-dir /var/lib/hamster"],

@@ -81,7 +81,7 @@ pub(super) fn storage(out: &mut Families, cores: &Cores) {
         gauge hamster_segments[class] = |core| core.segments().map(|(class, count)| ([class], count));
         /// Bytes of stored records that are still needed
         gauge hamster_live_bytes = |core| core.live_bytes();
-        /// Bytes of log records that are no longer needed and not yet reclaimed
+        /// Bytes of records in log segments that are no longer needed and not yet reclaimed
         gauge hamster_dead_bytes = |core| core.dead_bytes();
         /// Allocated bytes in extent segments that are free for new extents
         gauge hamster_extent_free_bytes = |core| core.store.extent_free_bytes;
@@ -90,9 +90,9 @@ pub(super) fn storage(out: &mut Families, cores: &Cores) {
         /// Orphaned blobs, left by crashes or abandoned writes, that garbage collection deleted
         counter hamster_orphans_deleted_total = |core| core.store.orphans_deleted;
 
-        /// Entries in the in-memory index
+        /// Entries in the in-memory index of shards
         gauge hamster_index_entries = |core| core.store.index_entries;
-        /// Memory used by the index
+        /// Memory used by the index of shards
         gauge hamster_index_bytes = |core| core.store.index_bytes;
 
         /// Blocks read with a checksum mismatch; the download is aborted unless other nodes have the data

@@ -29,13 +29,13 @@ pub(super) fn all(out: &mut Families, stats: &Stats, uptime: Duration) {
 
         /// Current Raft term
         gauge hamster_raft_term = |raft| raft.term;
-        /// Index of the last log entry
+        /// Index of the last Raft log entry
         gauge hamster_raft_last_log_index = |raft| raft.last_log;
         /// Index of the last committed entry
         gauge hamster_raft_committed_index = |raft| raft.committed;
         /// Index of the last applied entry
         gauge hamster_raft_applied_index = |raft| raft.applied;
-        /// Index of the last entry in a snapshot
+        /// Index of the last entry in a Raft snapshot
         gauge hamster_raft_snapshot_index = |raft| raft.snapshot;
 
         /// Commands proposed to the Raft group
@@ -56,9 +56,9 @@ pub(super) fn all(out: &mut Families, stats: &Stats, uptime: Duration) {
 
     // Both numbers of copies include the metadata in the data directory, besides the mirrors.
     metrics! { out, &Subjects::one(&stats.durability);
-        /// Up-to-date copies of this node's metadata: one in its data directory, plus the mirrors on its drives
+        /// Up-to-date copies of this node's metadata: one in its data directory, plus those on its drives
         gauge hamster_metadata_copies = |durability| durability.copies.len() + 1;
-        /// Copies of the metadata that this node should have: one in its data directory, plus the mirrors on its drives
+        /// Copies of the metadata that this node should have: one in its data directory, plus those on its drives
         gauge hamster_metadata_copies_wanted = |durability| durability.wanted_copies + 1;
         /// 1 while this node's metadata has failed its check
         gauge hamster_metadata_inconsistent = |durability| durability.inconsistency.is_some();

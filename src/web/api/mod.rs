@@ -1,4 +1,4 @@
-//! The routes of the admin operations, one for each row of the table. Bodies are JSON. The CLI uses protobuf
+//! The routes of the admin operations, one for each row of [`TABLE`]. Bodies are JSON. The CLI uses protobuf
 //! for the few operations that have it.
 
 pub(super) mod openapi;
