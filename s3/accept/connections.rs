@@ -1,10 +1,11 @@
-//! Limits the number of connections of a listener. A new connection is never refused. Instead, the listener closes
-//! connections of the holder that has the most: idle connections before busy ones, and older connections before newer
-//! ones.
+//! Limits the number of connections of a listener. The limit never keeps a new connection out. Instead, the listener
+//! closes connections of the holder that has the most: idle connections before busy ones, and older connections before
+//! newer ones.
 //!
-//! A *holder* has four levels, which are compared in this order: the [group](Group), the access key, the network
-//! address, and the client at that address. All access keys form a single group, so that unauthenticated clients get no
-//! more than an equal share of the connections, however many addresses they use.
+//! A *holder* is the party to which a connection counts. It has four levels, which are compared in this order: the
+//! [group](Group), the access key, the network address, and the client at that address, which its
+//! [fingerprint](super::fingerprint) identifies. All unauthenticated clients of the S3 port form a single group, so
+//! together they can claim only that group's share of the connections, however many addresses they use.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,7 +17,7 @@ use super::network;
 /// Choosing connections to evict takes a pass over all of them, so each pass frees 1/`EVICTION_DIVISOR` of the limit.
 const EVICTION_DIVISOR: usize = 64;
 
-/// A connection's group, key, network and fingerprint.
+/// A connection's group, access key, network and fingerprint.
 type Holder = [u64; 4];
 
 /// The kind of client on whose behalf a connection is open.
@@ -26,7 +27,7 @@ pub enum Group {
     Strangers,
     /// Clients of the website port.
     Visitors,
-    /// The access key or the person with this hash.
+    /// The access key, or the person signed in through single sign-on, whose name has this hash.
     Key(u64),
     /// Clients with a presigned URL, an upload form or temporary credentials of the access key with this hash.
     Delegates(u64),

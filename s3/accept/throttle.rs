@@ -5,9 +5,10 @@
 //! often, each of its further failures is answered with a delayed `SlowDown` instead of the real error. That makes a
 //! flood cheap for the server.
 //!
-//! A short secret can be guessed, so a right attempt must not be answered sooner than a wrong attempt. Once an address
-//! has failed too often on a short secret, all its attempts on that secret therefore wait in a queue. Until an
-//! attempt's turn has come, nothing that an attacker can observe may depend on its result.
+//! A short secret can be guessed, so a right attempt must not be answered sooner than a wrong attempt. Otherwise an
+//! attacker could abandon every attempt that is not answered immediately, and escape the delay. Once an address has
+//! failed too often on a short secret, all its attempts on that secret therefore wait in a queue. Until an attempt's
+//! turn has come, nothing that an attacker can observe may depend on its result.
 //!
 //! The owner of the secret may share the attacker's address, and is protected in three ways:
 //!
@@ -36,7 +37,7 @@ use crate::limits::{S3_THROTTLE, THROTTLED_DELAY, ThrottleLimits};
 
 /// The maximum number of entries of each table of failures.
 const ENTRIES_MAX: usize = 16_384;
-/// The maximum number of known clients for each key and proof.
+/// The maximum number of known clients for each access key and kind of proof.
 const KNOWN_MAX: usize = 4096;
 
 /// The sender of a request that has not been authenticated yet.
@@ -117,8 +118,8 @@ struct Tables {
     debts: Times<(Target, Standing)>,
     /// The time at which each client's latest queued attempt has its turn.
     turns: Times<(ClientId, Standing)>,
-    /// When each client last gave a proof. There is one table for each key and kind of proof, so a client can only
-    /// displace clients that have given the same proof.
+    /// When each client last gave a proof. There is one table for each access key and kind of proof, so a client can
+    /// only displace clients that have given the same proof.
     known: BTreeMap<(Option<u64>, Proof), Times<ClientId, KNOWN_MAX>>,
 }
 
@@ -198,6 +199,9 @@ impl Throttle {
             (network(client.address), Some(credential)),
             client.fingerprint,
         );
+
+        // A connection's slot holds a hash of the last proof that was given on it. The hash covers the client and the
+        // credential, so that another client on a proxy's connection does not inherit the proof.
         let mark = |proof: Proof| FixedState.hash_one((id, proof));
         let marked = client.slot.proof.load(Ordering::Relaxed);
         let standing = if client.port == self.port {
@@ -263,12 +267,15 @@ impl Throttle {
             .or(known.map(Standing::Known))
             .unwrap_or(Standing::Stranger);
 
-        // Attempts on long secrets never queue. A client that is already waiting gets the shorter limit.
+        // Choose the longest wait that is accepted. Attempts on long secrets never queue. A client that already has an
+        // attempt in the queue gets the shorter limit.
         let wait_max = match target {
             (_, None) => Duration::ZERO,
             _ if tables.turns.remaining(&(id, standing), now).is_zero() => limits.wait_max,
             _ => limits.further_wait_max,
         };
+
+        // The first `burst` failures are free. Only the debt beyond them makes an attempt wait.
         let allowance = limits.interval * (limits.burst - 1);
         let debt = tables.debts.remaining(&(target, standing), now);
         let wait = debt.saturating_sub(allowance);

@@ -66,7 +66,7 @@ impl UnreadBody {
     }
 }
 
-/// The result of [`Body::fill_front`].
+/// What [`Body::fill_front`] has found at the front of the input buffer.
 enum Front {
     Content,
     End,
@@ -205,8 +205,8 @@ impl<'a> Body<'a> {
         Ok(BodyEvent::Data(count))
     }
 
-    /// Reads at most `max` bytes from the socket straight into `dst`. Returns `None` unless the
-    /// body has a Content-Length, bytes remain and the input buffer is empty.
+    /// Reads at most `max` bytes from the socket straight into `dst`. That is possible only if the body has a
+    /// Content-Length, some of its bytes remain, and the input buffer is empty. Returns `None` if it is not possible.
     async fn read_direct(&mut self, dst: &mut [u8], max: u64) -> S3Result<Option<BodyEvent>> {
         let Framing::Length(body_bytes_left @ 1..) = &mut self.framing else {
             return Ok(None);

@@ -46,11 +46,11 @@ pub(crate) struct Access {
     pub(crate) client: Option<SocketAddr>,
     connection: Rc<Deadline>,
     pub(crate) dialect: Dialect,
-    /// The request's bucket, as of its authorisation.
+    /// The request's bucket, as it was when the request was authorised.
     pub(crate) bucket: Option<LoadedBucket>,
-    /// The view of that bucket, if the request addresses one.
+    /// The point-in-time [view](super::view) of that bucket, if the request addresses one.
     pub(crate) view: Option<Box<View>>,
-    /// Whether the request has just passed a read barrier, so that its first read need not pass another.
+    /// Whether the request has just passed a [read barrier](super), so that its first read need not pass another.
     pub(crate) is_fresh: Cell<bool>,
     /// Set while the caller is [unconfirmed](super::confirm).
     pub(crate) unconfirmed: Option<KnownVersions>,
@@ -322,21 +322,22 @@ impl Exchange<'_, '_> {
         Err(self.deny_check(check, &reason))
     }
 
-    /// Calls `then` with the check of the request's operation.
+    /// Calls `then` with the check of the operation's main action.
     pub(crate) fn with_own_check<T>(
         &self,
         object: Object<'_>,
         then: impl FnOnce(Check<'_>) -> T,
     ) -> T {
         let operation = self.route.operation;
-        // PostObject has no action in its row, and is authorised as a PutObject.
+        // PostObject has no action in the table of operations, and is authorised as a PutObject.
         let mut action = operation.row().action.unwrap_or(Action::PUT_OBJECT);
         let version_id = match self.head.query().get("versionId") {
             Ok(version_id) if operation.takes_version() => version_id,
             _ => None,
         };
 
-        // The handler makes sure that the version is a delete marker.
+        // Replication may remove a delete marker with `s3:ReplicateDelete`. The handler verifies that the version
+        // really is a delete marker.
         if version_id.is_some() && super::import::removes_marker(self) {
             action = Action::REPLICATE_DELETE;
         }
@@ -380,7 +381,7 @@ impl Exchange<'_, '_> {
                 return Box::pin(self.authorise_with_lookup(decision)).await;
             }
 
-            // The decision may rest on stale state, so catch up and decide again.
+            // The decision may rest on stale state, so pass the read barrier and decide again.
             self.service.metadata.read_barrier().await?;
             self.access.is_fresh.set(true);
             self.confirm_identity()?;
@@ -498,8 +499,8 @@ impl Exchange<'_, '_> {
         })
     }
 
-    /// Returns the grants of an ACL for the request's bucket or one of its objects, if the bucket
-    /// accepts them.
+    /// Returns the grants of an ACL for the request's bucket or one of its objects. Fails if the bucket has ACLs
+    /// disabled, or if its public access block forbids the grants.
     pub(crate) async fn accepted_grants(&self, acl: Acl) -> S3Result<u32> {
         if acl.needs_acls {
             let bucket = self.bucket_record().await?;
@@ -526,6 +527,8 @@ impl Exchange<'_, '_> {
         lock: Option<ObjectLock>,
     ) -> S3Result<u32> {
         let acl = Acl::from_head(self.head).map(Option::unwrap_or_default);
+
+        // With MinIO compatibility, the bucket may ignore an ACL that it would otherwise reject, even an invalid one.
         let dialect = self.access.dialect;
         let is_ignored = dialect == Dialect::Minio
             && !matches!(
@@ -566,8 +569,8 @@ impl Exchange<'_, '_> {
             legal_hold,
         } = lock.unwrap_or_default();
         let no_tags = Tags::default();
-        // The first check of these operations had to defer some conditions, because it did not know all properties of
-        // the object.
+        // The first check of these operations did not know all properties of the object, so it had to skip the
+        // conditions on them. `s3:PutObject` is therefore checked again here.
         let was_deferred = matches!(
             self.route.operation,
             Operation::CopyObject | Operation::CompleteMultipartUpload

@@ -1,9 +1,9 @@
 //! Commits the write of a request, and makes sure that the write is still authorised when it takes effect.
 //!
 //! Much time can pass between authorisation and commit: a client can delay its body for as long as it likes, and a copy
-//! can take hours. The command therefore carries an [`Authority`], which lists the versions of the access key and of
-//! the buckets that allowed the write. If one of them has changed, apply does not execute the command, but hands it
-//! back as [`Outcome::Stale`].
+//! can take hours. The command therefore carries an [`Authority`], which lists the revisions of the records that
+//! allowed the write: those of the access key and of the buckets. If one of those records has changed, apply (the
+//! execution of committed Raft commands) does not execute the command, but hands it back as [`Outcome::Stale`].
 //!
 //! Every check that the write needs is then repeated. If the write is still allowed, it is proposed again with the same
 //! blob. Otherwise the blob is deleted.
@@ -66,7 +66,8 @@ impl Exchange<'_, '_> {
                 self.access.audit.get_mut().version = audit::id_of(version);
             }
             let Outcome::Stale(returned) = outcome else {
-                // Apply has found the records that allowed the write unchanged.
+                // Apply has found that the records which allowed the write are unchanged, which
+                // [confirms](super::confirm) the caller.
                 self.access.unconfirmed = None;
                 return Ok(outcome);
             };
@@ -84,7 +85,8 @@ impl Exchange<'_, '_> {
         }
     }
 
-    /// Proposes a command once, and consumes `blob`. The bytes of a small blob are sent together with the command.
+    /// Proposes a command once, and consumes `blob`. A small blob has not been stored yet, so the same call first
+    /// stores it and then commits the command. Its bytes never enter the Raft log.
     async fn propose(
         &mut self,
         command: CommandKind,
@@ -154,7 +156,8 @@ impl Exchange<'_, '_> {
         }
     }
 
-    /// Returns the versions of the records that allowed the request.
+    /// Returns the revisions of the records that allowed the request. Also describes the caller, if apply needs that
+    /// for an event or must record who made the write.
     pub(crate) fn authority(&self) -> Authority {
         let bucket = self.access.bucket.as_ref();
         let source = self.access.source.as_ref();

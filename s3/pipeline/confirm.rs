@@ -1,4 +1,5 @@
-//! Lets the most frequent requests begin before their read barrier, which saves them a round trip to the leader.
+//! Lets the most frequent requests begin before their [read barrier](super), which saves them a round trip to the
+//! leader.
 //!
 //! Such a request is authenticated and authorised with this node's keys and policies, which may be missing a change
 //! that another node has already acknowledged. Its caller is *unconfirmed* until one of two things has happened:
@@ -15,7 +16,8 @@ use crate::operation::Operation;
 use crate::service::Service;
 use crate::service::access::Barrier;
 
-/// The versions of this core's tables of keys and buckets at the time when an unconfirmed caller was checked.
+/// The change counters of this core's tables of access keys and of buckets, at the time when an unconfirmed caller was
+/// checked.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct KnownVersions {
     keys: u64,
@@ -80,7 +82,7 @@ impl Exchange<'_, '_> {
         Ok(())
     }
 
-    /// Verifies the signature of an unconfirmed caller again if the keys have changed.
+    /// Verifies the signature of an unconfirmed caller again if any access key has changed.
     ///
     /// Before the call, this core must have seen every change that was acknowledged before the request began. After the
     /// call, the request must be authorised again.

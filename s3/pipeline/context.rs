@@ -342,7 +342,7 @@ impl RequestContext<'_, '_, '_> {
         }
 
         let is_acl = name.starts_with("x-amz-grant-") || name == "x-amz-acl";
-        // `Feature::Tags` identifies the operations that create an object.
+        // The operations that support tags are exactly those that create an object, so `Feature::Tags` stands for them.
         let feature = if is_acl { Feature::Acl } else { Feature::Tags };
         if !self.supports(feature) {
             return Value::Absent;

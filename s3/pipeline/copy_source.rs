@@ -55,7 +55,8 @@ impl AuthorisedSource {
 pub(crate) struct SourceNames {
     /// The source with the name of the bucket that it really belongs to.
     pub(super) in_bucket: String,
-    /// The source with the full name of its view, even if the request has used the short one.
+    /// The source with its view's name built from the whole bucket name, even if the request has used the [short
+    /// stem](super::view_name).
     pub(super) in_view: String,
 }
 

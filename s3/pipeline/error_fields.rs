@@ -1,7 +1,8 @@
 //! Adds to an error the fields that AWS sends with its code, such as `BucketName`, `Key` and `Condition`.
 //!
-//! The error of every handler passes through [`Exchange::add_error_fields`], as does the error of a derived exchange.
-//! An error therefore has the same fields whether an early check raised it, or apply did after the request lost a race.
+//! The error of every handler passes through [`Exchange::add_error_fields`]. So does the error of a
+//! [derived](Exchange::derive) request, such as the PutObject that a POST form describes. An error therefore has the
+//! same fields whether an early check raised it, or the Raft command was rejected after a concurrent write.
 //!
 //! If a field's value cannot be taken from the request, such as the key of a copy's source, the handler sets the field
 //! itself. A field that is already set is never replaced.

@@ -33,7 +33,7 @@ use crate::service::fair_semaphore::{FairPermit, Share};
 use crate::service::scheduler::Turns;
 use crate::service::stages::Stage;
 
-/// The context of one request, passed to its handler.
+/// The context of one request and its reply, which is passed to the request's handler.
 pub(crate) struct Exchange<'r, 'w> {
     pub(crate) service: &'r Rc<Service>,
     pub(crate) head: &'r RequestHead,
@@ -82,9 +82,9 @@ impl<'r, 'w> Exchange<'r, 'w> {
         self.service.is_secure(self.access.peer, self.received_head)
     }
 
-    /// Moves a request that [authenticates late](Operation::authenticates_late) to the share of its
-    /// caller, and admits it there. Until then the request skips the admission queue, because
-    /// unauthenticated clients could fill the anonymous share.
+    /// Moves a request that [authenticates late](Operation::authenticates_late) to the [`Share`] of its caller, and
+    /// admits it there. Until then the request counts as anonymous. It skips the admission queue during that time,
+    /// because unauthenticated clients could otherwise block it by filling the anonymous share.
     pub(crate) async fn admit_caller(&mut self, verified: &Verified) -> S3Result<Admitted<'r>> {
         self.access.adopt(verified);
         self.access.claim_connection();
@@ -126,7 +126,7 @@ impl<'r, 'w> Exchange<'r, 'w> {
         }
     }
 
-    /// Passes the read barrier, unless the request's authentication has just done so.
+    /// Passes the [read barrier](super), unless the request has just done so, for example during its authentication.
     pub(crate) async fn read_barrier(&self) -> S3Result<()> {
         let is_fresh = self.access.is_fresh.take();
         if !is_fresh {
@@ -216,7 +216,7 @@ impl<'r, 'w> Exchange<'r, 'w> {
         self.service.metadata.generation() >= READ_BACK_GENERATION
     }
 
-    /// Sets or deletes a plain setting of the request's bucket, and replies with `status`.
+    /// Sets or deletes a [`PlainSetting`] of the request's bucket, and replies with `status`.
     pub(crate) async fn change_plain_setting(
         &mut self,
         setting: PlainSetting,
@@ -387,7 +387,7 @@ pub(crate) async fn check_head(ex: &mut Exchange<'_, '_>, operation: Operation) 
         super::minio_keys::authorise_exact_write(ex, operation)?;
     }
 
-    // A preflight has the query of the request that it announces.
+    // The query of a CORS preflight belongs to the request that it announces, so it is not checked here.
     if operation != Operation::PreflightRequest {
         inputs::check(ex.head, operation, OWNER)?;
         ineffective::refuse(ex.head, operation)?;

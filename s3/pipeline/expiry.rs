@@ -48,7 +48,8 @@ pub(crate) fn write_abort_headers(
     }
 }
 
-/// Returns the lifecycle rules of the request's bucket, if it has any, and the request's key.
+/// Returns the lifecycle rules of the request's bucket, and the request's key. Returns `None` if the bucket has no
+/// rules, or if the request addresses a view of the bucket.
 fn lifecycle_and_key<'a>(ex: &'a Exchange<'_, '_>) -> Option<(&'a Lifecycle, &'a str)> {
     let lifecycle = ex.access.bucket.as_ref()?.record.lifecycle.as_ref()?;
     let key = ex.route.key.as_ref()?;

@@ -186,7 +186,8 @@ pub(crate) async fn check_marker(ex: &Exchange<'_, '_>, selector: &Selector) -> 
     }
 }
 
-/// Adds the fields of the import or replica header, if the request has one, to the request's precondition.
+/// Adds the fields of the import or replica header, if the request has one, to the request's precondition. They are not
+/// conditions, but [`Precondition`] is the part of the command that carries them to apply.
 pub(crate) fn add_to(
     ex: &Exchange<'_, '_>,
     precondition: Option<Precondition>,

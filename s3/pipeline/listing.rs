@@ -68,7 +68,7 @@ impl Listing {
             return Ok(Vec::new());
         }
 
-        // The request already holds memory, so it must not wait for more.
+        // The request already holds memory, so waiting for more could deadlock with other requests.
         self.document.shrink(0);
         if let Some(larger) = charge_memory(ex.holder, bytes)? {
             self.document = larger;

@@ -90,7 +90,8 @@ pub(crate) async fn resolve_listed(
     Ok(())
 }
 
-/// Fails if an object is also stored under `path`, because a retry of the delete would remove that object too.
+/// Fails if an object is also stored under `path`. Once the exact key is deleted, the same request refers to `path`, so
+/// a retry of the delete would remove that object too.
 async fn refuse_ambiguous_delete(ex: &Exchange<'_, '_>, path: &ObjectKey) -> S3Result<()> {
     if !has_version(ex, ex.bucket()?, path.as_str()).await? {
         return Ok(());

@@ -1,6 +1,13 @@
-//! The steps that a request takes on its way through a handler: authorisation, looking up a
-//! version, receiving a body, and committing a write. Nothing here calls a handler of
-//! [`crate::op`].
+//! The steps that a request takes on its way through a handler: authorisation, looking up a version, receiving a body,
+//! and committing a write. Nothing here calls a handler of [`crate::op`].
+//!
+//! These modules use three terms:
+//! - The *exchange* is the context of one request and its reply ([`Exchange`]).
+//! - To pass the *read barrier* is to wait until this node has applied every write that any node had acknowledged
+//!   before. Reads of this node's metadata are linearisable after that. In a cluster, the barrier costs a round trip to
+//!   the leader.
+//! - *Apply* is the execution of a committed Raft command by the state machine. It checks a write again, and decides
+//!   its outcome.
 
 pub(crate) mod authorise;
 pub(crate) mod commit;

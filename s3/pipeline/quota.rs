@@ -80,7 +80,7 @@ fn have_room(quotas: &[KeyQuota], bytes: u64) -> bool {
     have_room_replacing(quotas, bytes, 0)
 }
 
-/// Whether all quotas may have room for `bytes` in place of up to `replaced_bytes`.
+/// Whether all quotas could have room for `bytes`, assuming that the write frees up to `replaced_bytes`.
 fn have_room_replacing(quotas: &[KeyQuota], bytes: u64, replaced_bytes: u64) -> bool {
     quotas.iter().all(|it| {
         let freed_bytes = replaced_bytes.min(it.usage.at_least_zero().charged_bytes());

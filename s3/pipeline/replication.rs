@@ -47,8 +47,9 @@ pub(crate) async fn add_status(
     Ok(())
 }
 
-/// Fails if the request is meant for another bucket with the same name. Without this check, a misrouted request could
-/// reach the source bucket itself, which would answer that it already has every version.
+/// Fails if replication meant the request for another bucket with the same name. Without this check, a misrouted
+/// request could reach the source bucket itself. The source would answer that it already has every version, so nothing
+/// would be replicated.
 pub(crate) fn check_identity(ex: &Exchange<'_, '_>) -> S3Result<()> {
     let Some(expected) = ex.head.header(crate::BUCKET_IDENTITY_HEADER) else {
         return Ok(());

@@ -1,4 +1,5 @@
-//! Decides who may connect a bucket to a target.
+//! Decides who may connect a bucket to a *target*: a webhook, a Kafka topic or an S3 server that receives notifications
+//! or replicas.
 //!
 //! Only administrators define targets, so nobody else can choose an address that nodes connect to. Even so, a rule
 //! sends information about a bucket out of the cluster. Its author therefore needs more than the permission to change

@@ -1,5 +1,5 @@
-//! The checks that a write needs besides the action of its operation. A handler makes them first,
-//! and [`super::commit`] repeats them if permissions change before the write takes effect.
+//! The checks that a write needs besides its operation's main IAM action. A handler makes them first, and
+//! [`super::commit`] repeats them if permissions change before the write takes effect.
 
 use std::fmt::Display;
 

@@ -101,7 +101,7 @@ pub(crate) async fn read(ex: &mut Exchange<'_, '_>) -> S3Result<Document> {
         } else {
             Class::Large
         };
-        // The request already holds memory, so it must not wait for more.
+        // The request already holds memory, so waiting for more could deadlock with other requests.
         let permit = ex.holder.try_acquire(class, parsed_bytes);
         document.memory.push(permit.ok_or_else(no_memory)?);
     }

@@ -1,5 +1,5 @@
-//! Accepts connections: distributes them over the cores, handles the PROXY protocol and TLS if
-//! configured, and stops when the service drains.
+//! Accepts connections: distributes them over the cores, handles the PROXY protocol and TLS if configured, and stops
+//! when the service [drains](Service::drain) at shutdown.
 
 use std::future::Future;
 use std::io::ErrorKind;
@@ -91,8 +91,8 @@ async fn receive(service: Rc<Service>, mut inbox: Inbox) {
     }
 }
 
-/// Returns the output of `next`, or `None` once the core is draining. If both happen together, it returns `None`,
-/// because the drain waits only for connections that are already counted.
+/// Returns the output of `next`, or `None` once the core is draining. If both happen together, it returns `None`. The
+/// drain waits only for connections that are already counted, so it could cut off a connection that is accepted now.
 async fn unless_draining<T>(service: &Service, next: impl Future<Output = T>) -> Option<T> {
     let drained = async {
         service.drain_begun().await;

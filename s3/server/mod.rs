@@ -74,7 +74,8 @@ enum HeadResult {
 /// bytes.
 const KEEP_OUT_BYTES: usize = 8 << 10;
 
-/// Serves one connection until it is closed.
+/// Serves one connection until it is closed. The connection waits here while it is idle for long, and in
+/// [`serve_requests`] between closely spaced requests.
 async fn serve_connection(
     service: Rc<Service>,
     stream: Stream,
@@ -324,8 +325,8 @@ async fn answer(
     record.principal = access.principal;
     record.audit = access.audit.into_inner();
 
-    // Ignore an abort for memory pressure that arrived with the last bytes of the body: the work is
-    // done, so its reply must be sent.
+    // The memory budget may have decided to abort this connection just as the last bytes of the body arrived. Discard
+    // that decision: the work is done, so its reply must be sent.
     wire.holder().reset_stall();
     let (sent, close) = if early_reply.has_begun() {
         let ended = Box::pin(early_reply.finish(result, head.path(), wire)).await;
@@ -405,8 +406,8 @@ fn with_region(error: S3Error, head: &RequestHead, service: &Service) -> S3Error
     }
 }
 
-/// Authenticates and authorises a request and dispatches it. `unread_body` is set to what remains
-/// of the body.
+/// Routes, authenticates and authorises a request, and runs its handler. `unread_body` is set to what remains of the
+/// body.
 async fn handle(
     service: &Rc<Service>,
     wire: &mut Wire,
@@ -417,6 +418,7 @@ async fn handle(
     early_reply: &mut EarlyReply,
     turns: &Turns<'_>,
 ) -> S3Result<Reply> {
+    // Route the request. Requests that are not meant for S3 are answered here.
     let is_website = access.peer.port == Port::Website;
     let route = if is_website {
         website::route(head, &service.settings.website_domains)
@@ -440,7 +442,7 @@ async fn handle(
     record.operation = route.as_ref().ok().map(|route| route.operation);
 
     let now_ms = io::unix_ms();
-    // An operation without an action authenticates its requests in its handler.
+    // Authenticate the caller. An operation without an IAM action does that in its handler instead.
     let is_checked_here = record
         .operation
         .is_none_or(|operation| operation.row().action.is_some());
@@ -455,8 +457,8 @@ async fn handle(
     access.claim_connection();
     access.stopwatch.lap(Stage::Auth);
 
-    // All further work is done in the caller's turns. A request that has failed to authenticate
-    // counts as anonymous.
+    // From here on, the request runs in its caller's share of the core's time. A request that has failed to
+    // authenticate counts as anonymous.
     let class = record
         .operation
         .map_or(Class::Other, |operation| operation.row().class);
@@ -584,6 +586,7 @@ async fn run_handler(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         return op::dispatch(ex).await;
     }
 
+    // A client that waits for `100 Continue` has not sent its body, so rejecting its request wastes no transfer.
     let admission = &ex.service.admission;
     let body_bytes = if ex.head.expect_continue() {
         0
@@ -596,7 +599,7 @@ async fn run_handler(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     ex.access.stopwatch.lap(Stage::Queue);
     let mut admitted = admitted?;
 
-    // Copies and event listeners have limits of their own, so they give up their place.
+    // Copies and event listeners have limits of their own, so they give up their place among the requests in progress.
     if matches!(
         operation,
         Operation::CopyObject | Operation::UploadPartCopy | Operation::ListenBucketNotification

@@ -1,4 +1,4 @@
-//! Authenticates requests against current keys, and caches the parsed policies of buckets.
+//! Authenticates requests against the current access keys, and caches the parsed policies of buckets.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -34,9 +34,9 @@ impl LoadedBucket {
     }
 }
 
-/// Verifies a request's credentials. Unless the root credential has signed the request, this first passes the read
-/// barrier, so that keys and policies include every change that was acknowledged earlier. A node that might have missed
-/// a revocation therefore accepts no key.
+/// Verifies a request's credentials. Unless the root credential has signed the request, this also passes the [read
+/// barrier](Metadata::read_barrier), so that access keys and policies include every change that was acknowledged
+/// earlier. A node that might have missed a revocation therefore accepts no access key.
 ///
 /// `throttled` is `None` for credentials that the client has not chosen, such as those of a session.
 ///
@@ -108,6 +108,8 @@ async fn authenticate_with<'t, 'c>(
             .await?;
     }
 
+    // Pass the barrier if this node's keys may be out of date in a way that matters: an accepted key may have been
+    // revoked, and an unknown key may be new.
     let depends_on_keys = match &verified {
         Ok(verified) => barrier == Barrier::First && !verified.principal.is_root(),
         Err(error) => matches!(error.code(), Code::InvalidAccessKeyId | Code::ExpiredToken),

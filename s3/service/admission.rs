@@ -1,5 +1,5 @@
-//! Sheds load by queueing delay, per core and class of request, and divides a core's resources
-//! fairly between keys.
+//! Sheds load by queueing delay, per core and class of request, and divides a core's resources fairly between callers.
+//! In this module a *key* is an access key, which forms one [`Share`] together with its sessions.
 //!
 //! A core has [`WORKING_REQUESTS`] *places* for each class of request, and works only on the requests that hold a
 //! place. Further requests queue. A request that has queued for [`QUEUE_DELAY_MAX`] gets 503 `SlowDown` before any work
@@ -14,7 +14,8 @@
 //! key's requests are shed.
 //!
 //! A metadata command is admitted according to its size. If applying it takes much more work than its size suggests,
-//! apply adds that work to the key's [debt](raft::consensus::debts), and the key's next commands wait here.
+//! apply adds that work to the key's [debt](raft::consensus::debts). A key with too much debt is *throttled*: its next
+//! commands wait here.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -334,13 +335,14 @@ fn too_many_replies() -> S3Error {
 }
 
 impl Admitted<'_> {
-    /// Frees the request's place. Used for copies, which wait in a separate queue.
+    /// Frees the request's place. Used for copies and event listeners, which have limits of their own.
     pub(crate) fn release(&mut self) {
         self.permit = None;
     }
 
-    /// Runs the request's handler. A request that has begun never queues for a place again, because it may hold memory
-    /// that other requests are waiting for.
+    /// Runs the request's handler. The request gives up its place while it waits for its client. It then takes a place
+    /// again without queueing, even beyond the limit, because it may hold memory that the queued requests are waiting
+    /// for.
     pub(crate) async fn run<F: Future>(
         mut self,
         client: &BudgetHolder,

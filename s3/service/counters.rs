@@ -16,7 +16,7 @@ const LATENCY_MAX_US: u64 = 600_000_000;
 pub struct Counters {
     /// Open connections.
     pub connections: Cell<usize>,
-    /// Connections closed on accept because every core was full.
+    /// Connections that were closed on arrival because no core had room, or were evicted to make room for others.
     pub connections_refused: Cell<u64>,
     /// Requests with wrong credentials, excluding throttled requests.
     pub auth_failures: Cell<u64>,
@@ -32,7 +32,7 @@ pub struct Counters {
     pub requests: RefCell<BTreeMap<(&'static str, u16), u64>>,
     /// Latencies in µs, indexed by [`Class`].
     pub latency_us: RefCell<[Histogram<u64>; 5]>,
-    /// The traffic by bucket and by key that the node has not collected yet.
+    /// The traffic by bucket and by access key that the node has not collected yet.
     pub traffic: RefCell<Tallies>,
 }
 

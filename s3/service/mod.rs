@@ -1,5 +1,6 @@
-//! The state that the connections of one core share: the stores, the verifier, the counters, and
-//! whether the core is draining.
+//! The state that the connections of one core share: the stores, the verifier, the counters, and whether the core is
+//! draining. Here, to *drain* is to let the open connections finish at shutdown. It has nothing to do with `hamster
+//! drain`.
 
 pub(crate) mod access;
 pub mod admission;
@@ -221,8 +222,8 @@ impl Service {
             balancer: config.balancer,
             connections: RefCell::new(connections),
             dates: RefCell::default(),
-            // Within a process, request ids differ by core and count. Between processes, they differ by the random
-            // part.
+            // A request id has 24 random bits, then 8 bits for the core, then a count of 32 bits. The core and the
+            // count distinguish the requests of a process, and the random bits distinguish processes.
             request_prefix: ((io::random_u64() << 8) | config.core as u64) << 32,
             requests: Cell::new(0),
             starting: Cell::new(false),
@@ -353,7 +354,7 @@ impl Service {
         .await
     }
 
-    /// Verifies a request that was verified before, against the keys that this core knows now.
+    /// Verifies a request that was verified before, against the access keys that this core knows now.
     pub(crate) fn verify_again(&self, head: &RequestHead, now_s: u64) -> S3Result<Verified> {
         let host_bucket = bucket_of_host(head.host(), &self.settings.domains);
         self.verifier.borrow_mut().verify(head, host_bucket, now_s)
@@ -378,8 +379,8 @@ impl Service {
         RequestId::new(self.request_prefix.wrapping_add(count & 0xffff_ffff))
     }
 
-    /// Counts a finished request for its key and its bucket. `authorised_bucket` is the bucket that was loaded to
-    /// authorise the request.
+    /// Counts a finished request for its access key and its bucket. `authorised_bucket` is the bucket that was loaded
+    /// to authorise the request.
     pub(crate) fn count_traffic(
         &self,
         record: &RequestRecord<'_>,
@@ -444,7 +445,7 @@ pub struct RequestRecord<'a> {
     pub operation: Option<Operation>,
     /// The bucket, if the request names one.
     pub bucket: Option<String>,
-    /// The key, if the request names one.
+    /// The object key, if the request has one.
     pub key: Option<String>,
     /// The error code, if the request failed.
     pub error: Option<Code>,

@@ -41,7 +41,7 @@ pub(crate) struct Scheduler {
 
 #[derive(Default)]
 struct Rounds {
-    /// The shares that have requests, or a debt, or have run in this round.
+    /// The shares that have requests, have a negative credit, or have run in this round.
     accounts: RefCell<BTreeMap<Share, Rc<Account>>>,
     /// Whether the task that starts new rounds is running. The task is needed only while requests wait.
     is_task_running: Cell<bool>,

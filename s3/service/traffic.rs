@@ -1,4 +1,5 @@
-//! Counts the requests of one core by bucket and by key, until the node collects the counts about a second later.
+//! Counts the requests of one core by bucket and by access key, until the node collects the counts about a second
+//! later.
 //!
 //! - Only the names of existing buckets and verified keys are recorded, so an unauthenticated client cannot invent
 //!   names.

@@ -117,7 +117,8 @@ impl EarlyReply {
             }
 
             self.close |= !body.unread().can_discard() || self.service.draining();
-            // Ignore an abort for memory pressure that arrived with the last bytes of the body.
+            // The memory budget may have decided to abort this connection just as the last bytes of the body arrived.
+            // The client is no longer stalled, so discard that decision.
             body.wire().holder().reset_stall();
             self.write_head(&self.service.date(), &mut out);
             self.write_piece(DECLARATION, &mut out);

@@ -4,12 +4,13 @@
 //! The stream holds memory only for the current slice and its read-ahead, and can release that
 //! while the client is stalled ([`ObjectStream::release`]).
 //!
-//! A sliding window of at most [`LOCATED_PARTS`] blobs is located and pinned ahead of the read. An
-//! object that fits the window is therefore read to its end even if it is replaced meanwhile. A
-//! part of a longer object may be reclaimed before the window reaches it; the read then fails.
+//! Ahead of the read, the stream *locates* blobs (finds their shards on this node's drives) and *pins* them (keeps
+//! their shards from being deleted). It does so for a sliding *window* of at most [`LOCATED_PARTS`] blobs. An object
+//! that fits the window is therefore read to its end even if it is replaced meanwhile. If a longer object is replaced,
+//! a part's shards may be *reclaimed* (deleted) before the window reaches the part; the read then fails.
 //!
-//! A shard may also be moved or re-encoded during a read. The stream then resolves the version
-//! again, and continues at the same offset.
+//! A shard may also be moved or re-encoded during a read. The stream then looks up the version's record again, and
+//! continues at the same offset.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -412,8 +413,8 @@ impl ObjectStream {
             return Ok(false);
         }
 
-        // Release the previous blob first, so that at most a window is pinned, including the
-        // current blob.
+        // Release the previous blob first, so that the pinned blobs, including the current one, never exceed the
+        // window.
         self.reader = None;
         self.pins.retain(|(end, _)| *end > self.next_blob);
         if self.located.len() <= WINDOW / 2 {

@@ -199,8 +199,7 @@ impl Wire {
         }
     }
 
-    /// Reduces the memory charged for input to `bytes`, or to nothing if that fits the free
-    /// allowance.
+    /// Reduces the memory charged for input to `bytes`. Input of at most [`FREE_INPUT_BYTES`] is not charged at all.
     fn release_input(&mut self, bytes: usize) {
         if bytes <= FREE_INPUT_BYTES {
             self.input_held = None;
@@ -375,8 +374,8 @@ impl Wire {
         Ok(transfer)
     }
 
-    /// Records the end of a wait for the client and returns its duration. `Shrink` does not end the
-    /// wait.
+    /// Records the end of a wait for the client, and returns the transfer with the duration of the wait. After `Shrink`
+    /// the caller waits again, so the wait has not ended, and its duration is reported as zero.
     fn end_wait(&mut self, transfer: io::Result<Transfer>) -> io::Result<(Transfer, Duration)> {
         let waited = match &transfer {
             Ok(Transfer::Shrink) => Duration::ZERO,
