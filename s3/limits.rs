@@ -81,7 +81,7 @@ pub const DELETE_XML_BYTES_MAX: usize = 2 << 20;
 /// The most objects of a DeleteObjects.
 pub const DELETE_OBJECTS_MAX: usize = 1000;
 
-/// How many blobs of one object are located at the same time.
+/// How many blobs of one object have their shards located at the same time.
 pub const LOCATE_CONCURRENCY: usize = if cfg!(sim) { 1 } else { 32 };
 /// A larger reply body is charged to the memory budget while it is sent. Smaller ones fit the
 /// connection's own allowance.

@@ -52,7 +52,7 @@ pub enum Feature {
     WebsiteRedirect,
 }
 
-/// The classes of requests whose latencies are measured separately.
+/// The classes of requests. Each class has its own latency histogram and its own admission queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Class {
     /// Object reads.
@@ -106,7 +106,7 @@ pub struct Row {
     /// The action that authorises the operation. `None` if the handler authenticates and authorises
     /// the request itself, because its credentials are in its body, or because it needs none.
     pub action: Option<Action>,
-    /// The class under which the operation's latency is counted.
+    /// The class under which the operation is admitted, and its latency is counted.
     pub class: Class,
     /// The features that the operation supports.
     pub features: &'static [Feature],

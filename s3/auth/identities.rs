@@ -92,7 +92,7 @@ pub struct Signer {
     pub principal: Principal,
 }
 
-/// One core's view of all credentials.
+/// One core's lookup table of all credentials.
 pub struct Identities {
     roots: Credentials,
     snapshot: Snapshot,
@@ -117,7 +117,7 @@ fn unknown_key(access_key: &str) -> S3Error {
 }
 
 impl Identities {
-    /// Creates a view of the root credentials and the access keys.
+    /// Creates a lookup table of the root credentials and the access keys.
     pub fn new(roots: Credentials, keys: KeyTable) -> Identities {
         Identities {
             snapshot: roots.snapshot(),
@@ -143,7 +143,8 @@ impl Identities {
     /// Finds the signer of a request with this access key id and session token.
     ///
     /// # Errors
-    /// Fails if the id is unknown, revoked or expired, or if the token does not belong to the id.
+    /// Fails if the id is unknown, revoked or expired, if its secret cannot be decrypted, or if the token is invalid,
+    /// has expired or does not belong to the id.
     pub fn find(&mut self, access_key: &str, token: Option<&[u8]>, now_s: u64) -> S3Result<Signer> {
         self.refresh();
         self.guessable.set(None);
@@ -185,6 +186,8 @@ impl Identities {
         };
         self.guessable.set(guessable);
 
+        // Reject expired credentials, and credentials that are used in the wrong way. The cache holds both keys and
+        // sessions, so check that the entry is of the kind that the request claims. A role never signs itself.
         let is_expired = identity.expires_ms.is_some_and(|ms| ms <= now_s * 1000);
         match token {
             Some(_) if identity.session.is_none() || *identity.access_key != *access_key => {

@@ -51,7 +51,7 @@ pub struct Request<'a> {
     /// The bucket of the resource, if it exists.
     pub bucket: Option<Bucket<'a>>,
     pub object: Object<'a>,
-    /// The condition keys, except the keys that describe the caller or the existing object.
+    /// The values of the condition keys, except those that describe the caller or the existing object.
     pub context: &'a dyn Context,
 }
 
@@ -113,7 +113,7 @@ pub fn arn(bucket: &str, key: Option<&str>) -> String {
     }
 }
 
-/// Adds the keys of the caller and of the object to a request's context.
+/// Adds the condition keys that describe the caller and the object to a request's context.
 struct FullContext<'a> {
     request: &'a Request<'a>,
     depends_on_object: Cell<bool>,
@@ -217,7 +217,8 @@ impl Request<'_> {
             Action::GET_BUCKET_POLICY | Action::PUT_BUCKET_POLICY | Action::DELETE_BUCKET_POLICY
         ) {
             match principal {
-                // No policy can lock out the root credential permanently.
+                // The root credential may always manage a bucket's policy, so that no policy can lock it out
+                // permanently.
                 Principal::Root(_) => return (true, Reason::Admin),
                 Principal::Anonymous => return (false, Reason::NeedsSignature),
                 Principal::Key(_) => {}
@@ -264,6 +265,7 @@ impl Request<'_> {
             && !is_signed
             && bucket_policy.is_some_and(Policy::is_public);
 
+        // The grants apply in this order: an Allow in a policy, the rights of an admin, and an ACL.
         if let Some((statement, source)) = first_allow
             && !is_restricted
         {
@@ -282,7 +284,7 @@ impl Request<'_> {
         }
     }
 
-    /// Returns the policies of the caller's key.
+    /// Returns the policies of the caller's access key.
     fn key_policies(&self) -> impl Iterator<Item = (PolicySource, &Policy)> {
         let identity = self.principal.identity();
         identity
@@ -316,8 +318,8 @@ impl Request<'_> {
         match self.principal {
             Principal::Anonymous => false,
             Principal::Root(_) => true,
-            // By assuming another key, an admin key could escape the Deny statements of its own
-            // policy.
+            // An admin key needs an explicit Allow for AssumeRole. By assuming another key, it could otherwise escape
+            // the Deny statements of its own policy.
             Principal::Key(key) => key.is_admin && self.action != Action::ASSUME_ROLE,
         }
     }

@@ -302,6 +302,8 @@ impl ActionSet {
                     matched[position] &= names_by_letter[position];
                 }
             }
+
+            // The character consumes one position, so each match becomes one character longer.
             matched.copy_within(..POSITIONS - 1, 1);
             matched[0] = 0;
         }

@@ -22,7 +22,7 @@ use crate::http::time::parse_iso8601_ms;
 #[derive(Default)]
 pub struct ConditionCache(RefCell<HashMap<usize, bool, FixedState>>);
 
-/// One operator on one key.
+/// One operator on one condition key.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Condition {
     pub(super) key: Key,
@@ -212,8 +212,9 @@ impl Condition {
             return !allows;
         }
 
-        // A pattern with an unknown variable also decides against the caller: it counts as a match if a match restricts
-        // access.
+        // Decide whether every value counts as a match, whatever it is. That is the case if an alias or another
+        // spelling of the value matches. It is also the case if a pattern has an unknown variable and a match would
+        // restrict access, so that an unknown variable decides against the caller too.
         let match_grants = allows != self.is_negated;
         let is_unknown = |pattern: &Pattern| pattern.has_unknown_variable(context);
         let other_name_passes = match value {
@@ -224,6 +225,8 @@ impl Condition {
         let all_pass =
             other_name_passes || (!match_grants && self.patterns().iter().any(is_unknown));
 
+        // Combine the results. Without a quantifier, a negated operator needs all values to pass, and any other
+        // operator needs one.
         let mut results = values
             .iter()
             .map(|value| (all_pass || self.test.passes(value, context)) != self.is_negated);

@@ -277,8 +277,8 @@ fn after_prefix<'a>(name: &'a str, prefix: &str) -> Option<&'a str> {
 pub enum Value<'a> {
     /// The request does not have the key.
     Absent,
-    /// The value is known only to another check of the same request or upload. In this check, a
-    /// condition on it decides in the caller's favour.
+    /// The value is known only to another check of the same request or upload. That other check enforces the condition,
+    /// so in this check the condition decides in the caller's favour.
     Deferred,
     /// The request has a value that the server cannot know. A condition on it decides against the
     /// caller.

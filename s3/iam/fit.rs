@@ -19,8 +19,10 @@ use super::json::{Json, Members};
 use super::policy::{Holder, S3_ARN, Statement};
 use crate::name::BucketName;
 
-/// The actions of features that Hamster does not have, which published policies list next to supported actions. No
-/// request with these actions reveals or changes anything, so an ineffective Deny of them is harmless.
+/// The actions for which a Deny is accepted even if its conditions can never hold, because published policies list them
+/// next to other actions. Most belong to features that Hamster does not have, so an ineffective Deny of them is
+/// harmless. The exceptions are `s3:ReplicateObject` and `s3:ReplicateDelete`, which only an explicit Allow in an
+/// access key's policy can grant to a caller who is not an admin.
 static NEVER_PERFORMED: LazyLock<ActionSet> = LazyLock::new(|| {
     ActionSet::matching_any(&[
         "s3:Replicate*",
@@ -232,7 +234,7 @@ fn check_conditions(
         .iter()
         .fold(ActionSet::default(), |all, pattern| all | pattern.actions);
     deniable = deniable & !*NEVER_PERFORMED;
-    // Like `deniable`, but counting only the conditions that select data.
+    // Like `deniable`, but counting only the conditions that select objects; see `selects_data`.
     let mut selectable = deniable;
 
     for (name, condition) in names.iter().zip(&deny.conditions) {

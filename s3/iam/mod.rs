@@ -1,4 +1,8 @@
 //! Identity and access management: who a caller is, and what policies and ACLs allow. Does no I/O.
+//!
+//! Three things are called a key here. An *access key* is an identity with credentials and permissions. An *object key*
+//! is the name of an object. A *condition key* ([`context::Key`]) is a property of a request that a policy can test,
+//! such as `aws:SourceIp`.
 
 pub mod access;
 pub mod acl;

@@ -24,7 +24,7 @@ const COST_MAX: usize = 256;
 /// The start of the ARN of every bucket and object.
 pub const S3_ARN: &str = "arn:aws:s3:::";
 
-/// The holder of a policy.
+/// The owner of a policy: the thing to which it is attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Holder<'a> {
     /// An access key or a session. Its statements name no principal.
@@ -538,11 +538,12 @@ impl Statement {
     }
 }
 
-/// Parses `Action` or `NotAction`. Keys have no trust policy, so `*` and `NotAction` never allow `sts:AssumeRole`.
-/// Assuming another key would escape every limit of the policy.
+/// Parses `Action` or `NotAction`. Neither `*` nor `NotAction` ever allows `sts:AssumeRole`. An access key has no trust
+/// policy that limits who may assume it, so a caller with that action could assume any other key, and escape every
+/// limit of its own policy.
 ///
-/// Also returns the first action that is unknown. Such an action is accepted only where a
-/// misspelling makes the policy stricter.
+/// Also returns the first action that is unknown. Such an action is accepted only where a misspelling makes the policy
+/// stricter: in the `Action` of an Allow, and in the `NotAction` of a Deny.
 fn parse_actions(
     (json, is_negated): (&Json, bool),
     allows: bool,

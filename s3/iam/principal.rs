@@ -72,7 +72,7 @@ pub struct Identity {
     pub name: Arc<str>,
     /// The access key id that signs.
     pub access_key: Arc<str>,
-    /// Whether the key is a role.
+    /// Whether the key is a role for OpenID Connect tokens. Such a key cannot sign requests; only its sessions can.
     pub is_role: bool,
     /// Set if the key is a user of the IAM API.
     pub iam: Option<Box<IamNames>>,
@@ -87,8 +87,8 @@ pub struct Identity {
     /// Distinguishes the secrets that an access key id has had over time. The secret changes when the key gets a new
     /// one, or is revoked and imported again. This id is a hash of the random salt that is stored with each secret.
     pub secret_id: u64,
-    /// The versions of the key records that this identity depends on: the key itself and, for a
-    /// session, the key that assumed it.
+    /// The revisions of the key records that this identity depends on: the key itself, the key that assumed it (for a
+    /// session), and its [owner](Identity::owner) (for a service account).
     pub records: Vec<AccessVersion>,
     /// Set for temporary credentials.
     pub session: Option<Session>,
@@ -385,7 +385,8 @@ impl Principal {
 
     /// Describes the sender for the record of a change.
     pub fn caller(&self) -> Caller {
-        /// Limits a person's name, because an identity provider chooses it and each undo record stores it.
+        /// Limits a person's name, because an identity provider chooses it, and a bucket's history stores it with each
+        /// change.
         const PERSON_CHARS_MAX: usize = 128;
 
         let Some(name) = self.name() else {

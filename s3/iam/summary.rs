@@ -31,7 +31,7 @@ pub enum Place<'a> {
     Object(&'a str),
 }
 
-/// A caller's view of one bucket.
+/// What one caller may do in one bucket.
 pub struct Rights<'a> {
     principal: &'a Principal,
     bucket_name: &'a str,

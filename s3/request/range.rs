@@ -67,8 +67,8 @@ impl ByteRange {
         })
     }
 
-    /// Parses `x-amz-copy-source-range`, which is stricter: it allows only `bytes=first-last`, and
-    /// only within the source.
+    /// Parses `x-amz-copy-source-range`, which is stricter than `Range`: it allows only `bytes=first-last`.
+    /// [`ByteRange::resolve_copy_source`] checks that the range lies within the source.
     pub fn parse_copy_source(header: &[u8]) -> Result<ByteRange, S3Error> {
         match ByteRange::parse(header) {
             Some(range @ ByteRange::FromTo(..)) if header.starts_with(b"bytes=") => Ok(range),

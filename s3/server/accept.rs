@@ -1,5 +1,5 @@
 //! Accepts connections: distributes them over the cores, handles the PROXY protocol and TLS if configured, and stops
-//! when the service [drains](Service::drain) at shutdown.
+//! when the service [drains](Service::drain()) at shutdown.
 
 use std::future::Future;
 use std::io::ErrorKind;

@@ -1,5 +1,5 @@
 //! Sheds load by queueing delay, per core and class of request, and divides a core's resources fairly between callers.
-//! In this module a *key* is an access key, which forms one [`Share`] together with its sessions.
+//! In this module a *key* is an access key, which forms one `Share` together with its sessions.
 //!
 //! A core has [`WORKING_REQUESTS`] *places* for each class of request, and works only on the requests that hold a
 //! place. Further requests queue. A request that has queued for [`QUEUE_DELAY_MAX`] gets 503 `SlowDown` before any work

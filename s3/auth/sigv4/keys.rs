@@ -3,9 +3,9 @@
 //! Secrets and keys are zeroised on drop and never printed. A signature computed here leaves this
 //! module only as the result of `matches`, so every comparison is constant-time.
 //!
-//! The credential table may be replaced while the node runs. Each core uses a snapshot and checks
-//! for a newer one on every request, so no request that arrives after [`Credentials::replace`]
-//! returns is verified against the old table.
+//! The credential table may be replaced while the node runs. Each core keeps a reference to the table that it saw last
+//! (a [`Snapshot`]), and checks for a newer table on every request. No request that arrives after
+//! [`Credentials::replace`] returns is therefore verified against the old table.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

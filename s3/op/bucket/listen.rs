@@ -139,7 +139,8 @@ pub(crate) async fn listen(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         .with("The node is stopping. You will miss changes until you listen again."))
 }
 
-/// Makes sure that the bucket's changes are logged, and returns the position of the end of the change log.
+/// Makes sure that the bucket's changes are logged, and returns the position of the end of the change log. Logging
+/// lasts for the time of a *lease*, which the listener must keep renewing.
 async fn start(ex: &Exchange<'_, '_>) -> S3Result<Sequencer> {
     let metadata = &ex.service.metadata;
     let mut page = ex

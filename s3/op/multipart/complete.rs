@@ -42,6 +42,8 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = read_document(ex).await?;
     let parts = request::complete(&document).await?;
 
+    // Look up the upload. If it is open, check it. If it is already completed, this request is a retry. Either way,
+    // find the checksum algorithm that the upload was created with.
     let metadata = &ex.service.metadata;
     let state = ex
         .scan(metadata.upload_state(ex.bucket()?, ex.key()?, upload_id))
@@ -54,6 +56,8 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             if let Some((algorithm, kind)) = upload.checksum.and_then(ChecksumSpec::known) {
                 check_parts(&parts, algorithm, kind)?;
             }
+
+            // A conditional completion also fails if the key's object has changed since the upload was created.
             if precondition.is_some() || upload.is_conditional {
                 precondition.get_or_insert_default().base_version = upload.base_version;
             }

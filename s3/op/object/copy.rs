@@ -1,8 +1,9 @@
 //! CopyObject and UploadPartCopy (AWS, "CopyObject", "UploadPartCopy").
 //!
-//! Two kinds of copy move no bytes. A copy of a large object, or of exactly one of its parts, shares the source's
-//! blobs. A copy of an object onto itself that only changes metadata updates the version's record in place. In all
-//! other cases the server reads the source, and writes the copy as a stream.
+//! A *blob* is the stored data of one PUT or one part. A copy is made in the first of these ways that is possible:
+//! 1. A copy of an object onto itself that only changes metadata updates the version's record *in place*.
+//! 2. A copy of a large object, or of exactly one of its parts, *shares* the source's blobs.
+//! 3. The server reads the source, and writes the copy as a stream. Only this way moves bytes.
 
 use std::ops::Range;
 use std::pin::pin;
@@ -160,6 +161,8 @@ impl CopyRequest {
     /// Executes a copy of an object onto itself by changing the version's record. Returns `None` if the bytes must be
     /// copied instead.
     async fn replace_metadata(&self, ex: &mut Exchange<'_, '_>) -> S3Result<Option<Reply>> {
+        // The write id of the source whose change the last attempt could not commit. A write id identifies the write
+        // that created a version, so it changes whenever the object is replaced.
         let mut refused = None;
         for attempt in 0..IN_PLACE_ATTEMPTS_MAX {
             if attempt > 0 {
@@ -438,7 +441,9 @@ fn part_of_source(version: &VersionRecord, requested: Option<ByteRange>) -> S3Re
     Ok(range)
 }
 
-/// Returns the version id for a copy whose reply begins before its commit. The id is stored as the version's alias.
+/// Returns the version id for a copy whose reply begins before its commit. Another write may get a higher id in the
+/// meantime, and apply then gives the copy a new id. It stores the id from the reply as the version's *alias*, so that
+/// the client can still use it.
 async fn reserve_version_id(ex: &Exchange<'_, '_>) -> S3Result<Bytes16> {
     let metadata = &ex.service.metadata;
     let id = Bytes16::from(ex.service.new_id(ex.now_ms));
@@ -446,7 +451,8 @@ async fn reserve_version_id(ex: &Exchange<'_, '_>) -> S3Result<Bytes16> {
         return Ok(id);
     }
 
-    // Older generations have no aliases, so the id must be the highest of its key at the time of the commit.
+    // Older generations of the cluster's format have no aliases, so the id must be the highest of its key at the time
+    // of the commit.
     let newest = metadata
         .resolve(ex.bucket()?, ex.key()?, Selector::Current(true))
         .await?;
@@ -628,8 +634,8 @@ struct Source {
     size: u64,
     /// The MD5 of the bytes to copy, if the version's record has it.
     md5: Option<Bytes16>,
-    /// Limits concurrent copies: each holds read buffers while it waits for write buffers, so too
-    /// many could deadlock.
+    /// Limits the number of concurrent copies. Each copy holds read buffers while it waits for write buffers, so too
+    /// many copies could deadlock.
     _permit: (FairPermit, Permit),
 }
 
@@ -664,6 +670,8 @@ impl Source {
         // The version whose id an early reply has already sent.
         let mut announced_version = None;
 
+        // The loop repeats after waiting for a permit, and after finding that the version's shards were deleted or
+        // moved.
         loop {
             // Resolve first, so that an invalid or missing source fails without waiting for a
             // permit. After a wait, the key may resolve to another version.

@@ -84,8 +84,8 @@ pub(crate) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     Ok(reply)
 }
 
-/// Checks the write id header, if there is one. Fails if it differs from the id of the write that the precondition is
-/// bound to.
+/// Checks the [write id header](crate::WRITE_ID_HEADER), if there is one. Fails if the object that has met `If-Match`
+/// was created by another write than the one in the header.
 fn check_write_id(ex: &Exchange<'_, '_>, precondition: Option<&Precondition>) -> S3Result<()> {
     let Some(named) = ex.head.header(crate::WRITE_ID_HEADER) else {
         return Ok(());
@@ -107,8 +107,8 @@ fn conditional_delete_of_version() -> S3Error {
     Code::NotImplemented.with("Conditional deletes of a version by its id are not implemented.")
 }
 
-/// Whether the request asks to bypass retention in governance mode. Such a request fails if the bucket has no Object
-/// Lock, unless its dialect allows that.
+/// Whether the request asks to bypass retention in governance mode. If the bucket has no Object Lock, such a request
+/// fails, except with MinIO compatibility, which ignores the header.
 async fn bypasses_governance(ex: &Exchange<'_, '_>) -> S3Result<bool> {
     let bypasses = asks_to_bypass(ex.head);
     if !bypasses || ex.bucket_record().await?.object_lock.is_some() {
@@ -275,6 +275,7 @@ async fn delete_remaining(
     let share = ex.share();
     let mut overload = None;
 
+    // Authorise each object and propose its command, with a limited number in flight.
     for (object, result) in objects.iter().zip(results) {
         if result.is_some() {
             continue;
@@ -316,6 +317,8 @@ async fn delete_remaining(
         tasks.push((result, task));
     }
 
+    // Collect the outcomes. A command that was handed back because permissions changed gets no result, so the next
+    // attempt repeats it.
     for (result, task) in tasks {
         let committed = ex.wait_for_commit(pin!(task)).await;
         *result = match committed.ok_or(Code::InternalError)? {

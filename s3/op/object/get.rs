@@ -36,7 +36,8 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         return Ok(reply);
     }
 
-    // The version may be reclaimed between the lookup and the read. The key is then resolved again.
+    // A concurrent write may replace the version between the lookup and the read, and its shards may then be
+    // *reclaimed* (deleted). In that case, look the key up again.
     loop {
         let object = find(ex, &read.version, Lookup::RecordAndLocation).await?;
         let selection = read.select(&object)?;
@@ -82,14 +83,14 @@ pub(crate) async fn page(ex: &Exchange<'_, '_>) -> S3Result<Page> {
     }
 }
 
-/// Whether the request still has to pass a read barrier that needs a round trip to other nodes.
+/// Whether the request still has to pass a [read barrier](crate::pipeline) that needs a round trip to other nodes.
 fn needs_round_trip(ex: &Exchange<'_, '_>) -> bool {
     !ex.access.is_fresh.get() && !ex.service.metadata.is_alone() && ex.access.view.is_none()
 }
 
-/// Passes the read barrier, and concurrently reads the bytes of the version that this node knows, if only few bytes are
-/// requested. These bytes are used only if the barrier confirms the version and the caller. Returns `None` if the
-/// version was reclaimed.
+/// Passes the read barrier. If only few bytes are requested, concurrently reads them from the version that this node
+/// knows. These bytes are used only if the barrier confirms the version and the caller. Returns `None` if the version
+/// was reclaimed.
 async fn read_during_barrier(
     ex: &mut Exchange<'_, '_>,
     read: &ReadRequest<'_>,
