@@ -40,8 +40,8 @@ fn parse_rule(rule: &Element) -> S3Result<CorsRule> {
         "MaxAgeSeconds",
     ])?;
 
-    let origins = parse_list(rule, "AllowedOrigin", 1)?;
-    let methods = parse_list(rule, "AllowedMethod", 1)?;
+    let origins = parse_patterns(rule, "AllowedOrigin")?;
+    let methods = parse_list(rule, "AllowedMethod")?;
     if origins.is_empty() || methods.is_empty() {
         return Err(malformed());
     }
@@ -54,8 +54,14 @@ fn parse_rule(rule: &Element) -> S3Result<CorsRule> {
         )));
     }
 
-    let headers = parse_list(rule, "AllowedHeader", 1)?;
-    let exposed = parse_list(rule, "ExposeHeader", 0)?;
+    let headers = parse_patterns(rule, "AllowedHeader")?;
+    let exposed = parse_list(rule, "ExposeHeader")?;
+    if let Some(header) = exposed.iter().find(|header| header.contains('*')) {
+        return Err(Code::InvalidRequest.with(format!(
+            "ExposeHeader \"{header}\" contains wildcard. We currently do not support wildcard for ExposeHeader."
+        )));
+    }
+
     Ok(CorsRule {
         id: rule.text_of("ID")?,
         origins,
@@ -66,21 +72,26 @@ fn parse_rule(rule: &Element) -> S3Result<CorsRule> {
     })
 }
 
-/// Returns the texts of a rule's children with this name, each of which may have at most
-/// `wildcards_max` asterisks.
-fn parse_list(rule: &Element, name: &str, wildcards_max: usize) -> S3Result<Vec<String>> {
+/// Returns the trimmed texts of a rule's children with this name.
+fn parse_list(rule: &Element, name: &str) -> S3Result<Vec<String>> {
     let mut list = Vec::new();
     for element in rule.all(name) {
-        let text = element.text()?;
-        let text = text.trim();
-        if text.matches('*').count() > wildcards_max {
-            return Err(Code::InvalidRequest.with(format!(
-                "{name} \"{text}\" can not have more than {wildcards_max} wildcards."
-            )));
-        }
-        list.push(text.to_owned());
+        list.push(element.text()?.trim().to_owned());
     }
     Ok(list)
+}
+
+/// Returns the trimmed texts of a rule's children with this name. Fails if a text has more than one wildcard.
+fn parse_patterns(rule: &Element, name: &str) -> S3Result<Vec<String>> {
+    let patterns = parse_list(rule, name)?;
+    for pattern in &patterns {
+        if pattern.matches('*').count() > 1 {
+            return Err(Code::InvalidRequest.with(format!(
+                "{name} \"{pattern}\" can not have more than one wildcard."
+            )));
+        }
+    }
+    Ok(patterns)
 }
 
 /// Appends `CORSConfiguration`.

@@ -4,6 +4,7 @@
 import datetime
 
 import pytest
+from botocore.exceptions import ClientError
 
 from support.clients.access import outcome
 from support.clients.sigv4 import checksum
@@ -93,6 +94,26 @@ def test_a_preflight_without_a_method_is_refused(s3, raw, bucket):
     rules = [{"AllowedOrigins": ["*"], "AllowedMethods": ["GET"]}]
     s3.put_bucket_cors(Bucket=bucket, CORSConfiguration={"CORSRules": rules})
     assert raw.plain("OPTIONS", f"/{bucket}/k", {"origin": "https://app.example"}).code == "BadRequest"
+
+
+@pytest.mark.parametrize(
+    ("field", "value", "message"),
+    [
+        ("AllowedOrigins", "*.a.*", 'AllowedOrigin "*.a.*" can not have more than one wildcard.'),
+        ("AllowedHeaders", "x-*-*", 'AllowedHeader "x-*-*" can not have more than one wildcard.'),
+        (
+            "ExposeHeaders",
+            "*",
+            'ExposeHeader "*" contains wildcard. We currently do not support wildcard for ExposeHeader.',
+        ),
+    ],
+)
+def test_a_cors_rule_with_too_many_wildcards_is_refused_in_the_words_of_aws(s3, bucket, field, value, message):
+    rule = {"AllowedOrigins": ["*"], "AllowedMethods": ["GET"], "AllowedHeaders": ["x-*"], field: [value]}
+    with pytest.raises(ClientError) as raised:
+        s3.put_bucket_cors(Bucket=bucket, CORSConfiguration={"CORSRules": [rule]})
+    error = raised.value.response["Error"]
+    assert (error["Code"], error["Message"]) == ("InvalidRequest", message)
 
 
 def test_neither_of_two_acls_is_dropped(s3, bucket):
