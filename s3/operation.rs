@@ -54,7 +54,7 @@ pub enum Feature {
 
 /// The classes of requests. Each class has its own latency histogram and its own admission queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Class {
+pub enum RequestClass {
     /// Object reads.
     Get,
     /// Object and part writes.
@@ -67,24 +67,24 @@ pub enum Class {
     Other,
 }
 
-impl Class {
+impl RequestClass {
     /// Every class, in order.
-    pub const ALL: [Class; 5] = [
-        Class::Get,
-        Class::Put,
-        Class::List,
-        Class::Delete,
-        Class::Other,
+    pub const ALL: [RequestClass; 5] = [
+        RequestClass::Get,
+        RequestClass::Put,
+        RequestClass::List,
+        RequestClass::Delete,
+        RequestClass::Other,
     ];
 
     /// The class's name in metrics.
     pub fn name(self) -> &'static str {
         match self {
-            Class::Get => "get",
-            Class::Put => "put",
-            Class::List => "list",
-            Class::Delete => "delete",
-            Class::Other => "other",
+            RequestClass::Get => "get",
+            RequestClass::Put => "put",
+            RequestClass::List => "list",
+            RequestClass::Delete => "delete",
+            RequestClass::Other => "other",
         }
     }
 }
@@ -107,7 +107,7 @@ pub struct Row {
     /// the request itself, because its credentials are in its body, or because it needs none.
     pub action: Option<Action>,
     /// The class under which the operation is admitted, and its latency is counted.
-    pub class: Class,
+    pub class: RequestClass,
     /// The features that the operation supports.
     pub features: &'static [Feature],
 }
@@ -278,7 +278,7 @@ macro_rules! rows {
             method: Method::$method,
             selectors: &$selectors,
             action: action($action),
-            class: Class::$class,
+            class: RequestClass::$class,
             features: &[$(Feature::$feature),*],
         },)+];
 

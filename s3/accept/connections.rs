@@ -132,7 +132,7 @@ impl<T> Connections<T> {
             .unzip();
 
         let mut is_evicted = vec![false; holders.len()];
-        for index in &by_claim(&holders, &is_idle)[kept_count..] {
+        for index in &rank_by_claim(&holders, &is_idle)[kept_count..] {
             is_evicted[*index] = true;
         }
 
@@ -150,7 +150,7 @@ impl<T> Connections<T> {
 /// The ranking is a round robin at each level. The clients of an address take turns to pick one of their connections:
 /// busy ones first, and then the newest. The addresses of a key, the keys of a group, and finally the groups take turns
 /// in the same way.
-fn by_claim(holders: &[Holder], is_idle: &[bool]) -> Vec<usize> {
+fn rank_by_claim(holders: &[Holder], is_idle: &[bool]) -> Vec<usize> {
     // Each connection's turn, and its index.
     let mut order: Vec<(usize, usize)> = (0..holders.len()).rev().map(|index| (0, index)).collect();
     order.sort_by_key(|(_, index)| is_idle[*index]);

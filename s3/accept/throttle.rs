@@ -89,9 +89,9 @@ enum Standing {
 
 /// The network that attempts come from, and the credentials that they try: the hash of an access key id if its secret
 /// is short, and `None` for all other credentials.
-type Target = (u64, Option<u64>);
-/// A target, and the fingerprint of one of its clients.
-type ClientId = (Target, u64);
+type Scope = (u64, Option<u64>);
+/// A scope, and the fingerprint of one of its clients.
+type ClientId = (Scope, u64);
 
 /// A map from at most `MAX` keys to times. When it is full, the half with the earliest times is forgotten.
 struct Times<K, const MAX: usize = ENTRIES_MAX>(BTreeMap<K, Instant>);
@@ -115,7 +115,7 @@ impl<K: Ord, const MAX: usize> Times<K, MAX> {
 struct Tables {
     /// The time at which each queue's failures will all be forgotten. The duration until then is the queue's *debt*, to
     /// which each failure adds one `interval`.
-    debts: Times<(Target, Standing)>,
+    debts: Times<(Scope, Standing)>,
     /// The time at which each client's latest queued attempt has its turn.
     turns: Times<(ClientId, Standing)>,
     /// When each client last gave a proof. There is one table for each access key and kind of proof, so a client can
@@ -255,8 +255,8 @@ impl Throttle {
         now: Instant,
     ) -> Option<Turn> {
         let limits = self.limits;
-        let (target, _) = id;
-        let (_, credential) = target;
+        let (scope, _) = id;
+        let (_, credential) = scope;
         let mut tables = self.tables();
 
         let known = [Proof::Secret, Proof::Delegated].into_iter().find(|proof| {
@@ -269,7 +269,7 @@ impl Throttle {
 
         // Choose the longest wait that is accepted. Attempts on long secrets never queue. A client that already has an
         // attempt in the queue gets the shorter limit.
-        let wait_max = match target {
+        let wait_max = match scope {
             (_, None) => Duration::ZERO,
             _ if tables.turns.remaining(&(id, standing), now).is_zero() => limits.wait_max,
             _ => limits.further_wait_max,
@@ -277,7 +277,7 @@ impl Throttle {
 
         // The first `burst` failures are free. Only the debt beyond them makes an attempt wait.
         let allowance = limits.interval * (limits.burst - 1);
-        let debt = tables.debts.remaining(&(target, standing), now);
+        let debt = tables.debts.remaining(&(scope, standing), now);
         let wait = debt.saturating_sub(allowance);
         if wait > wait_max {
             return None;
@@ -285,7 +285,7 @@ impl Throttle {
 
         if attempt == Attempt::Wrong || !wait.is_zero() {
             let debt = debt + limits.interval;
-            tables.debts.insert((target, standing), now + debt);
+            tables.debts.insert((scope, standing), now + debt);
             let next_turn = now + debt.saturating_sub(allowance);
             self.waits_until
                 .fetch_max(next_turn.as_nanos(), Ordering::Relaxed);
@@ -300,8 +300,8 @@ impl Throttle {
     /// Remembers a client whose attempt was right. If the attempt had to wait, it was counted as a failure, which is
     /// now undone.
     fn succeed(&self, id: ClientId, proof: Proof, turn: &Turn, now: Instant) {
-        let (target, _) = id;
-        let (_, credential) = target;
+        let (scope, _) = id;
+        let (_, credential) = scope;
         let mut tables = self.tables();
         tables
             .known
@@ -310,7 +310,7 @@ impl Throttle {
             .insert(id, now);
 
         if !turn.wait.is_zero()
-            && let Some(expiry) = tables.debts.0.get_mut(&(target, turn.standing))
+            && let Some(expiry) = tables.debts.0.get_mut(&(scope, turn.standing))
         {
             *expiry -= self.limits.interval;
         }
@@ -339,14 +339,14 @@ impl Throttle {
 mod tests {
     use super::*;
 
-    const TARGET: Target = (1, Some(7));
+    const SCOPE: Scope = (1, Some(7));
     const START: Instant = Instant(1);
 
     /// Sends wrong guesses at once, and returns how many get a turn.
     fn flood(throttle: &Throttle, fingerprint: impl Fn(u64) -> u64, now: Instant) -> usize {
         (0..1000)
             .filter_map(|number| {
-                throttle.enqueue((TARGET, fingerprint(number)), None, Attempt::Wrong, now)
+                throttle.enqueue((SCOPE, fingerprint(number)), None, Attempt::Wrong, now)
             })
             .count()
     }
@@ -361,23 +361,23 @@ mod tests {
     fn a_flood_under_one_fingerprint_only_delays_a_new_client_once() {
         let throttle = Throttle::default();
         flood(&throttle, |_| 1, START);
-        assert_eq!(wait_of(&throttle, (TARGET, 1)), None);
+        assert_eq!(wait_of(&throttle, (SCOPE, 1)), None);
         let first_wait = S3_THROTTLE.further_wait_max + S3_THROTTLE.interval;
-        assert_eq!(wait_of(&throttle, (TARGET, 2)), Some(first_wait));
-        assert_eq!(wait_of(&throttle, (TARGET, 2)), Some(Duration::ZERO));
+        assert_eq!(wait_of(&throttle, (SCOPE, 2)), Some(first_wait));
+        assert_eq!(wait_of(&throttle, (SCOPE, 2)), Some(Duration::ZERO));
     }
 
     #[test]
     fn no_flood_of_strangers_reaches_a_known_client_another_key_or_another_address() {
         let throttle = Throttle::default();
-        let known = (TARGET, u64::MAX);
+        let known = (SCOPE, u64::MAX);
         wait_of(&throttle, known);
         flood(&throttle, |number| number, START);
         for other in 2..3 * ENTRIES_MAX as u64 {
             throttle.enqueue(((other, None), 0), None, Attempt::Wrong, START);
         }
         assert!(throttle.tables().debts.0.len() <= ENTRIES_MAX);
-        assert_eq!(wait_of(&throttle, (TARGET, 5000)), None);
+        assert_eq!(wait_of(&throttle, (SCOPE, 5000)), None);
         for id in [known, ((1, Some(8)), 0), ((2, Some(7)), 0)] {
             assert_eq!(wait_of(&throttle, id), Some(Duration::ZERO));
         }
@@ -389,22 +389,22 @@ mod tests {
     #[test]
     fn the_holder_of_a_presigned_url_does_not_share_a_queue_with_the_owner() {
         let throttle = Throttle::default();
-        wait_of(&throttle, (TARGET, u64::MAX));
+        wait_of(&throttle, (SCOPE, u64::MAX));
         for number in 0..1000 {
             let turn = throttle
-                .enqueue((TARGET, number), None, Attempt::Right, START)
+                .enqueue((SCOPE, number), None, Attempt::Right, START)
                 .unwrap();
-            throttle.succeed((TARGET, number), Proof::Delegated, &turn, START);
+            throttle.succeed((SCOPE, number), Proof::Delegated, &turn, START);
         }
         flood(&throttle, |number| number, START);
-        assert_eq!(wait_of(&throttle, (TARGET, u64::MAX)), Some(Duration::ZERO));
+        assert_eq!(wait_of(&throttle, (SCOPE, u64::MAX)), Some(Duration::ZERO));
     }
 
     /// Regression: all keys and proofs shared one table.
     #[test]
     fn neither_presigned_urls_nor_other_keys_displace_a_known_client() {
         let throttle = Throttle::default();
-        let known = (TARGET, u64::MAX);
+        let known = (SCOPE, u64::MAX);
         wait_of(&throttle, known);
         let turn = Turn {
             standing: Standing::Stranger,
@@ -412,7 +412,7 @@ mod tests {
         };
         for number in 0..2 * ENTRIES_MAX as u64 {
             let now = START + Duration::from_nanos(number);
-            throttle.succeed((TARGET, number), Proof::Delegated, &turn, now);
+            throttle.succeed((SCOPE, number), Proof::Delegated, &turn, now);
             throttle.succeed(((1, Some(8)), number), Proof::Secret, &turn, now);
         }
         for clients in throttle.tables().known.values() {

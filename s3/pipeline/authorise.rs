@@ -51,7 +51,7 @@ pub(crate) struct Access {
     /// The point-in-time [view](super::view) of that bucket, if the request addresses one.
     pub(crate) view: Option<Box<View>>,
     /// Whether the request has just passed a [read barrier](super), so that its first read need not pass another.
-    pub(crate) is_fresh: Cell<bool>,
+    pub(crate) has_passed_barrier: Cell<bool>,
     /// Set while the caller is [unconfirmed](super::confirm).
     pub(crate) unconfirmed: Option<KnownVersions>,
     /// Whether the permission for the operation depends on the object's tags or ACL.
@@ -96,7 +96,7 @@ impl Access {
             dialect,
             bucket: None,
             view: None,
-            is_fresh: Cell::new(false),
+            has_passed_barrier: Cell::new(false),
             unconfirmed: None,
             depends_on_object: false,
             source: None,
@@ -144,7 +144,7 @@ impl Access {
         self.principal = verified.principal.clone();
         self.signature = verified.signature;
         // Authentication passes a read barrier for every caller except the root credential.
-        self.is_fresh.set(!self.principal.is_root());
+        self.has_passed_barrier.set(!self.principal.is_root());
     }
 
     /// Like [`Access::adopt`], but for a request whose read barrier was deferred.
@@ -323,7 +323,7 @@ impl Exchange<'_, '_> {
     }
 
     /// Calls `then` with the check of the operation's main action.
-    pub(crate) fn with_own_check<T>(
+    pub(crate) fn with_operation_check<T>(
         &self,
         object: Object<'_>,
         then: impl FnOnce(Check<'_>) -> T,
@@ -372,18 +372,18 @@ impl Exchange<'_, '_> {
                 }
             }
 
-            let decision = self.with_own_check(Object::Unknown, |check| self.decide(&check));
+            let decision = self.with_operation_check(Object::Unknown, |check| self.decide(&check));
             if decision.is_allowed && !decision.depends_on_object {
                 return Ok(());
             }
-            if self.access.is_fresh.get() {
+            if self.access.has_passed_barrier.get() {
                 self.access.depends_on_object = decision.depends_on_object;
                 return Box::pin(self.authorise_with_lookup(decision)).await;
             }
 
             // The decision may rest on stale state, so pass the read barrier and decide again.
             self.service.metadata.read_barrier().await?;
-            self.access.is_fresh.set(true);
+            self.access.has_passed_barrier.set(true);
             self.confirm_identity()?;
         }
     }
@@ -438,7 +438,7 @@ impl Exchange<'_, '_> {
                 Some(version) if !version.is_delete_marker() => Object::Found(version),
                 _ => Object::Missing,
             };
-            decision = self.with_own_check(object, |check| self.decide(&check));
+            decision = self.with_operation_check(object, |check| self.decide(&check));
             if !decision.is_allowed && may_list && matches!(object, Object::Missing) {
                 return Err(not_found_code.into());
             }
@@ -447,7 +447,7 @@ impl Exchange<'_, '_> {
         if decision.is_allowed {
             return Ok(());
         }
-        Err(self.with_own_check(Object::Missing, |check| {
+        Err(self.with_operation_check(Object::Missing, |check| {
             self.deny_check(&check, &decision.reason)
         }))
     }
@@ -469,15 +469,17 @@ impl Exchange<'_, '_> {
         match version.filter(|version| !version.is_delete_marker()) {
             Some(_) if !self.access.depends_on_object => Ok(()),
             Some(version) => {
-                self.with_own_check(Object::Found(version), |check| self.require(&check))
+                self.with_operation_check(Object::Found(version), |check| self.require(&check))
             }
-            None => self.with_own_check(Object::Missing, |check| self.require_listing(&check)),
+            None => {
+                self.with_operation_check(Object::Missing, |check| self.require_listing(&check))
+            }
         }
     }
 
     /// Whether the caller may perform a further action on the version that it reads.
     pub(crate) fn may_also(&self, action: Action, version: &VersionRecord) -> bool {
-        self.with_own_check(Object::Found(version), |operation_check| {
+        self.with_operation_check(Object::Found(version), |operation_check| {
             self.decide(&operation_check.for_action(action)).is_allowed
         })
     }
@@ -489,7 +491,7 @@ impl Exchange<'_, '_> {
         action: Action,
         version: &VersionRecord,
     ) -> S3Result<()> {
-        self.with_own_check(Object::Found(version), |operation_check| {
+        self.with_operation_check(Object::Found(version), |operation_check| {
             let check = operation_check.for_action(action);
             let decision = self.decide(&check);
             if !decision.is_allowed && matches!(decision.reason, Reason::Statement(..)) {

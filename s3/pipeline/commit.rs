@@ -241,7 +241,7 @@ impl Exchange<'_, '_> {
         if needs_barrier {
             self.service.metadata.read_barrier().await?;
         }
-        self.access.is_fresh.set(needs_barrier);
+        self.access.has_passed_barrier.set(needs_barrier);
         self.authorise_again().await
     }
 
@@ -250,7 +250,7 @@ impl Exchange<'_, '_> {
         // The change of permissions precedes the command in the Raft log, so this node has applied it. This core may
         // not have seen it yet, though.
         self.service.metadata.wait_for_cores().await?;
-        self.access.is_fresh.set(true);
+        self.access.has_passed_barrier.set(true);
         self.authorise_again().await
     }
 
@@ -258,14 +258,14 @@ impl Exchange<'_, '_> {
     /// change nothing.
     pub(crate) async fn authorise_without_commit(&mut self) -> S3Result<()> {
         self.service.metadata.read_barrier().await?;
-        self.access.is_fresh.set(true);
+        self.access.has_passed_barrier.set(true);
         self.authorise_again().await
     }
 
     /// Looks up the caller again, and authorises the request's operation.
     async fn authorise_again(&mut self) -> S3Result<()> {
         let now_ms = io::unix_ms();
-        if self.access.is_fresh.get() {
+        if self.access.has_passed_barrier.get() {
             self.confirm_identity()?;
         }
         self.access.reauthorised_ms = Some(now_ms);

@@ -75,9 +75,9 @@ impl Exchange<'_, '_> {
 
         if has_changed {
             engine::reach!("unconfirmed-caller-checked-again");
-            self.access.is_fresh.set(true);
+            self.access.has_passed_barrier.set(true);
             Box::pin(self.authorise()).await?;
-            self.access.is_fresh.set(false);
+            self.access.has_passed_barrier.set(false);
         }
         Ok(())
     }

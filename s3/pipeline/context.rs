@@ -22,7 +22,7 @@ use crate::http::head::RequestHead;
 use crate::http::time::iso8601_string;
 use crate::iam::action::Action;
 use crate::iam::context::{ConditionCache, Context, Key, OBJECT_HEADERS, VALUE_BYTES_MAX, Value};
-use crate::operation::{Class, Feature, Operation};
+use crate::operation::{Feature, Operation, RequestClass};
 use crate::request::condition::Conditions;
 use crate::request::{object_lock, tags};
 
@@ -213,7 +213,7 @@ impl Context for RequestContext<'_, '_, '_> {
                 self.details.prefix.into()
             }
             Key::ListParameter(_)
-                if operation.row().class != Class::List || !key.applies_to(self.action) =>
+                if operation.row().class != RequestClass::List || !key.applies_to(self.action) =>
             {
                 Value::Absent
             }

@@ -90,7 +90,7 @@ fn authorise_source_name(
     };
 
     ex.access.source_names = Some(Box::new(names));
-    ex.with_own_check(Object::Missing, |check| ex.require(&check))
+    ex.with_operation_check(Object::Missing, |check| ex.require(&check))
 }
 
 /// Authorises the reading of a copy's source; `source_version` is `None` if the object does not

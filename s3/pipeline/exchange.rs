@@ -128,8 +128,8 @@ impl<'r, 'w> Exchange<'r, 'w> {
 
     /// Passes the [read barrier](super), unless the request has just done so, for example during its authentication.
     pub(crate) async fn read_barrier(&self) -> S3Result<()> {
-        let is_fresh = self.access.is_fresh.take();
-        if !is_fresh {
+        let has_passed_barrier = self.access.has_passed_barrier.take();
+        if !has_passed_barrier {
             self.service.metadata.read_barrier().await?;
         }
         Ok(())

@@ -155,7 +155,7 @@ pub(crate) fn removes_marker(ex: &Exchange<'_, '_>) -> bool {
 /// Fails if a policy statement denies `s3:DeleteObjectVersion`. Replication needs no Allow for that action to remove a
 /// delete marker, but a Deny still applies.
 pub(crate) fn check_deny_of_removal(ex: &Exchange<'_, '_>) -> S3Result<()> {
-    ex.with_own_check(Object::Missing, |check| {
+    ex.with_operation_check(Object::Missing, |check| {
         let action = Action::DELETE_OBJECT_VERSION;
         let check = Check { action, ..check };
         if matches!(ex.decide(&check).reason, Reason::Statement(..)) {

@@ -157,15 +157,15 @@ impl Exchange<'_, '_> {
         self.access.view = Some(Box::new(view));
 
         // The read of the view passes its own barrier, so the handler need not pass one first.
-        self.access.is_fresh.set(true);
-        let decision = self.with_own_check(Object::Unknown, |check| self.decide(&check));
+        self.access.has_passed_barrier.set(true);
+        let decision = self.with_operation_check(Object::Unknown, |check| self.decide(&check));
 
         // If the decision depends on the object, the handler checks it once it has found the object.
         self.access.depends_on_object = decision.depends_on_object;
         if decision.is_allowed || (decision.depends_on_object && self.route.key.is_some()) {
             return Ok(());
         }
-        self.with_own_check(Object::Missing, |check| self.require(&check))
+        self.with_operation_check(Object::Missing, |check| self.require(&check))
     }
 
     /// Returns the name of the bucket or the view as the request gave it.

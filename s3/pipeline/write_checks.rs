@@ -204,7 +204,7 @@ impl Exchange<'_, '_> {
             Some(VersionChange::Tags(_) | VersionChange::Metadata(_)) | None => {}
         }
 
-        let depends_on_object = self.with_own_check(Object::Found(&found), |own| {
+        let depends_on_object = self.with_operation_check(Object::Found(&found), |own| {
             let check = Check {
                 details: Details {
                     version_id: own.details.version_id,
@@ -231,7 +231,7 @@ pub(crate) fn authorise_bypass(ex: &Exchange<'_, '_>, bypasses_governance: bool)
     if !bypasses_governance {
         return Ok(());
     }
-    ex.with_own_check(Object::Missing, |own| {
+    ex.with_operation_check(Object::Missing, |own| {
         ex.require(&Check {
             action: Action::BYPASS_GOVERNANCE_RETENTION,
             ..own

@@ -35,7 +35,7 @@ use crate::http::head::{Method, RequestHead};
 use crate::iam::principal::Principal;
 use crate::minio::Dialect;
 use crate::name::{BucketName, ObjectKey};
-use crate::operation::{Class, Operation};
+use crate::operation::{Operation, RequestClass};
 use crate::pipeline::confirm::{KnownVersions, barrier_for};
 use crate::pipeline::{self, Access, Exchange, HeadValues};
 use crate::service::access::Barrier;
@@ -461,7 +461,7 @@ async fn handle(
     // authenticate counts as anonymous.
     let class = record
         .operation
-        .map_or(Class::Other, |operation| operation.row().class);
+        .map_or(RequestClass::Other, |operation| operation.row().class);
     let turn = service
         .admission
         .first_turn(turns, &access.principal, class)
@@ -505,7 +505,7 @@ async fn handle(
         turns,
     };
 
-    let mut result = if is_website && class == Class::Get {
+    let mut result = if is_website && class == RequestClass::Get {
         Box::pin(website::serve(&mut exchange, &mut record.error)).await
     } else {
         run_handler(&mut exchange).await

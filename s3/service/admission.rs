@@ -40,12 +40,12 @@ use crate::limits::{
     DISCARD_BYTES, DOCUMENT_BYTES_IN_FLIGHT, LISTENERS, LOOKUPS_IN_FLIGHT, QUEUE_DELAY_MAX,
     SCANS_IN_FLIGHT, SCANS_IN_FLIGHT_MIN, TURN_DELAY_MAX, UNCHARGED_REPLY_BYTES, WORKING_REQUESTS,
 };
-use crate::operation::Class;
+use crate::operation::RequestClass;
 
 /// The queues of one core.
 pub struct Admission {
     pub(crate) scheduler: Scheduler,
-    /// The places for requests in progress, indexed by [`Class`].
+    /// The places for requests in progress, indexed by [`RequestClass`].
     places: [FairSemaphore; 5],
     /// The bytes of the commands that this core's requests have in flight.
     commands: FairSemaphore,
@@ -63,7 +63,7 @@ pub struct Admission {
     large_copies: FairSemaphore,
     small_copies: FairSemaphore,
     listeners: FairSemaphore,
-    /// The number of requests that were rejected, indexed by [`Class`].
+    /// The number of requests that were rejected, indexed by [`RequestClass`].
     pub shed: [Cell<u64>; 5],
     /// The number of commands that were rejected.
     pub shed_commands: Cell<u64>,
@@ -90,7 +90,7 @@ impl Admission {
     pub(crate) fn new(memory: CoreMemory, debts: Arc<Debts>) -> Admission {
         Admission {
             scheduler: Scheduler::default(),
-            places: Class::ALL.map(|_| FairSemaphore::new(WORKING_REQUESTS)),
+            places: RequestClass::ALL.map(|_| FairSemaphore::new(WORKING_REQUESTS)),
             commands: FairSemaphore::new(COMMAND_BYTES_IN_FLIGHT),
             debts,
             scans: FairSemaphore::new(memory.scale(SCANS_IN_FLIGHT).max(SCANS_IN_FLIGHT_MIN)),
@@ -113,7 +113,7 @@ impl Admission {
         &self,
         turns: &Turns<'_>,
         caller: &Principal,
-        class: Class,
+        class: RequestClass,
     ) -> S3Result<()> {
         if turns.join(Share::of(caller)).await > TURN_DELAY_MAX {
             return Err(self.shed(caller, class));
@@ -125,7 +125,11 @@ impl Admission {
     ///
     /// # Errors
     /// Returns `SlowDown` after [`QUEUE_DELAY_MAX`].
-    pub(crate) async fn admit(&self, caller: &Principal, class: Class) -> S3Result<Admitted<'_>> {
+    pub(crate) async fn admit(
+        &self,
+        caller: &Principal,
+        class: RequestClass,
+    ) -> S3Result<Admitted<'_>> {
         self.admit_with_body(caller, class, 0).await
     }
 
@@ -134,7 +138,7 @@ impl Admission {
     pub(crate) async fn admit_with_body(
         &self,
         caller: &Principal,
-        class: Class,
+        class: RequestClass,
         body_bytes: u64,
     ) -> S3Result<Admitted<'_>> {
         let delay_max = QUEUE_DELAY_MAX
@@ -317,7 +321,7 @@ impl Admission {
         self.commands.has_waiters()
     }
 
-    fn shed(&self, caller: &Principal, class: Class) -> S3Error {
+    fn shed(&self, caller: &Principal, class: RequestClass) -> S3Error {
         engine::reach!("request-shed");
         self.shed[class as usize].update(|count| count + 1);
         tracing::warn!(
@@ -382,20 +386,20 @@ mod tests {
             for _ in 0..WORKING_REQUESTS {
                 working.push(
                     admission
-                        .admit(&Principal::Anonymous, Class::Put)
+                        .admit(&Principal::Anonymous, RequestClass::Put)
                         .await
                         .unwrap(),
                 );
             }
             assert!(
                 admission
-                    .admit(&Principal::Anonymous, Class::Put)
+                    .admit(&Principal::Anonymous, RequestClass::Put)
                     .await
                     .is_err_and(|error| error.code() == Code::SlowDown)
             );
             assert!(
                 admission
-                    .admit(&Principal::Anonymous, Class::Get)
+                    .admit(&Principal::Anonymous, RequestClass::Get)
                     .await
                     .is_ok()
             );
@@ -407,7 +411,7 @@ mod tests {
             assert!(client.poll_demand(cx).is_pending() && upload.as_mut().poll(cx).is_pending());
             working.push(
                 admission
-                    .admit(&Principal::Anonymous, Class::Put)
+                    .admit(&Principal::Anonymous, RequestClass::Put)
                     .await
                     .unwrap(),
             );
@@ -416,7 +420,7 @@ mod tests {
             working.pop();
             assert!(
                 admission
-                    .admit(&Principal::Anonymous, Class::Put)
+                    .admit(&Principal::Anonymous, RequestClass::Put)
                     .await
                     .is_err(),
                 "the upload counts again"
@@ -439,9 +443,9 @@ mod tests {
             );
             let mut working = Vec::new();
             for _ in 0..WORKING_REQUESTS {
-                working.push(admission.admit(&flood, Class::Put).await.unwrap());
+                working.push(admission.admit(&flood, RequestClass::Put).await.unwrap());
             }
-            assert!(admission.admit(&flood, Class::Put).await.is_err());
+            assert!(admission.admit(&flood, RequestClass::Put).await.is_err());
             let _commands = admission
                 .admit_command_bytes(Share::of(&flood), COMMAND_BYTES_IN_FLIGHT)
                 .await
@@ -511,7 +515,10 @@ mod tests {
                 .admission
                 .documents
                 .overdraw(anonymous, usize::MAX / 2);
-            for (request, class) in [(sts_request(), Class::Other), (form_request(), Class::Put)] {
+            for (request, class) in [
+                (sts_request(), RequestClass::Other),
+                (form_request(), RequestClass::Put),
+            ] {
                 for (flood, status) in [
                     (Principal::Anonymous, "20"),
                     (Principal::Root("id".into()), "503"),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use hdrhistogram::Histogram;
 
-pub use crate::operation::{Class, Operation};
+pub use crate::operation::{Operation, RequestClass};
 use crate::service::RequestRecord;
 use crate::service::traffic::Tallies;
 
@@ -30,7 +30,7 @@ pub struct Counters {
     pub bytes_out: Cell<u64>,
     /// Requests by operation and HTTP status.
     pub requests: RefCell<BTreeMap<(&'static str, u16), u64>>,
-    /// Latencies in µs, indexed by [`Class`].
+    /// Latencies in µs, indexed by [`RequestClass`].
     pub latency_us: RefCell<[Histogram<u64>; 5]>,
     /// The traffic by bucket and by access key that the node has not collected yet.
     pub traffic: RefCell<Tallies>,
@@ -51,7 +51,7 @@ impl Default for Counters {
             bytes_in: Cell::new(0),
             bytes_out: Cell::new(0),
             requests: RefCell::default(),
-            latency_us: RefCell::new(Class::ALL.map(|_| latency_histogram())),
+            latency_us: RefCell::new(RequestClass::ALL.map(|_| latency_histogram())),
             traffic: RefCell::default(),
         }
     }
@@ -72,7 +72,7 @@ impl Counters {
             let micros = u64::try_from(record.duration.as_micros()).unwrap_or(LATENCY_MAX_US);
             let class = record
                 .operation
-                .map_or(Class::Other, |operation| operation.row().class)
+                .map_or(RequestClass::Other, |operation| operation.row().class)
                 as usize;
             self.latency_us.borrow_mut()[class].saturating_record(micros);
         }

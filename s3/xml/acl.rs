@@ -46,9 +46,9 @@ pub fn write_ownership(ownership: Ownership, out: &mut Vec<u8>) {
 /// Parses `OwnershipControls`.
 pub async fn parse_ownership(document: &[u8]) -> S3Result<Ownership> {
     let root = Element::parse(document, "OwnershipControls", SETTING_XML_BYTES_MAX).await?;
-    let rule = root.only(&["Rule"])?.required("Rule")?;
+    let rule = root.allow_only(&["Rule"])?.required("Rule")?;
     let name = rule
-        .only(&["ObjectOwnership"])?
+        .allow_only(&["ObjectOwnership"])?
         .value_of::<String>("ObjectOwnership")?;
     name.and_then(|name| ownership_named(&name))
         .ok_or_else(malformed)
@@ -96,7 +96,7 @@ fn write_grant(kind: &str, grantee: &[(&str, &str)], permission: &str, xml: &mut
 /// Parses `AccessControlPolicy`.
 pub async fn parse(document: &[u8]) -> S3Result<Acl> {
     let root = Element::parse(document, "AccessControlPolicy", SETTING_XML_BYTES_MAX).await?;
-    root.only(&["Owner", "AccessControlList"])?;
+    root.allow_only(&["Owner", "AccessControlList"])?;
     let list = root.child("AccessControlList")?;
 
     // A bucket without ACLs accepts only a list with one grant: full control for the owner.
@@ -108,8 +108,8 @@ pub async fn parse(document: &[u8]) -> S3Result<Acl> {
         return Ok(acl);
     };
 
-    for grant in list.only(&["Grant"])?.all("Grant") {
-        grant.only(&["Grantee", "Permission"])?;
+    for grant in list.allow_only(&["Grant"])?.all("Grant") {
+        grant.allow_only(&["Grantee", "Permission"])?;
         let grantee = grant.required("Grantee")?;
         let name: String = grant.value_of("Permission")?.ok_or_else(malformed)?;
         let (.., permission) = PERMISSIONS
@@ -132,7 +132,7 @@ pub async fn parse_block(document: &[u8]) -> S3Result<PublicAccessBlock> {
         SETTING_XML_BYTES_MAX,
     )
     .await?;
-    root.only(&[BLOCK_ACLS, IGNORE_ACLS, BLOCK_POLICY, RESTRICT_POLICY])?;
+    root.allow_only(&[BLOCK_ACLS, IGNORE_ACLS, BLOCK_POLICY, RESTRICT_POLICY])?;
     Ok(PublicAccessBlock {
         block_acls: flag(&root, BLOCK_ACLS)?,
         ignore_acls: flag(&root, IGNORE_ACLS)?,

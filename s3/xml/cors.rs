@@ -16,7 +16,7 @@ pub const METHODS: [&str; 5] = ["GET", "PUT", "HEAD", "POST", "DELETE"];
 /// Parses and validates `CORSConfiguration`.
 pub async fn parse(document: &[u8]) -> S3Result<Cors> {
     let root = Element::parse(document, "CORSConfiguration", DOCUMENT_BYTES_MAX).await?;
-    if !(1..=RULES_MAX).contains(&root.only(&["CORSRule"])?.len()) {
+    if !(1..=RULES_MAX).contains(&root.allow_only(&["CORSRule"])?.len()) {
         return Err(Code::MalformedXML.with(format!(
             "A CORS configuration must have 1 to {RULES_MAX} rules."
         )));
@@ -31,7 +31,7 @@ pub async fn parse(document: &[u8]) -> S3Result<Cors> {
 }
 
 fn parse_rule(rule: &Element) -> S3Result<CorsRule> {
-    rule.only(&[
+    rule.allow_only(&[
         "ID",
         "AllowedOrigin",
         "AllowedMethod",

@@ -35,7 +35,7 @@ fn invalid(why: impl Into<String>) -> S3Error {
 /// Parses and validates `LifecycleConfiguration`. A rule without an id gets an empty one.
 pub async fn parse(document: &[u8]) -> S3Result<Vec<LifecycleRule>> {
     let root = Element::parse(document, "LifecycleConfiguration", DOCUMENT_BYTES_MAX).await?;
-    if !(1..=RULES_MAX).contains(&root.only(&["Rule"])?.len()) {
+    if !(1..=RULES_MAX).contains(&root.allow_only(&["Rule"])?.len()) {
         return Err(Code::MalformedXML.with(format!(
             "A lifecycle configuration must have 1 to {RULES_MAX} rules."
         )));
@@ -82,7 +82,7 @@ fn parse_in_range(
 }
 
 fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
-    element.only(&[
+    element.allow_only(&[
         "ID",
         "Status",
         "Prefix",
@@ -124,7 +124,7 @@ fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
         parse_expiration(expiration, &mut rule)?;
     }
     if let Some(noncurrent) = element.child("NoncurrentVersionExpiration")? {
-        noncurrent.only(&["NoncurrentDays", "NewerNoncurrentVersions"])?;
+        noncurrent.allow_only(&["NoncurrentDays", "NewerNoncurrentVersions"])?;
         rule.noncurrent_days = parse_count(noncurrent, "NoncurrentDays", DAYS_MAX)?;
         rule.noncurrent_kept =
             parse_count(noncurrent, "NewerNoncurrentVersions", NONCURRENT_KEPT_MAX)?;
@@ -133,7 +133,7 @@ fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
         }
     }
     if let Some(abort) = element.child("AbortIncompleteMultipartUpload")? {
-        abort.only(&["DaysAfterInitiation"])?;
+        abort.allow_only(&["DaysAfterInitiation"])?;
         let days = parse_count(abort, "DaysAfterInitiation", DAYS_MAX)?;
         rule.abort_days = Some(days.ok_or_else(malformed)?);
     }
@@ -152,7 +152,7 @@ fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
 }
 
 fn parse_expiration(expiration: &Element, rule: &mut LifecycleRule) -> S3Result<()> {
-    expiration.only(&["Days", "Date", "ExpiredObjectDeleteMarker"])?;
+    expiration.allow_only(&["Days", "Date", "ExpiredObjectDeleteMarker"])?;
     if expiration.len() != 1 {
         return Err(Code::MalformedXML
             .with("Expiration needs exactly one of Days, Date and ExpiredObjectDeleteMarker."));
@@ -177,7 +177,7 @@ fn parse_date(action: &Element) -> S3Result<Option<u64>> {
 }
 
 fn parse_transition(transition: &Element) -> S3Result<TransitionAction> {
-    transition.only(&["Days", "Date", "StorageClass"])?;
+    transition.allow_only(&["Days", "Date", "StorageClass"])?;
     let action = TransitionAction {
         days: parse_in_range(transition, "Days", 0..=DAYS_MAX)?,
         date_ms: parse_date(transition)?,
@@ -191,7 +191,7 @@ fn parse_transition(transition: &Element) -> S3Result<TransitionAction> {
 }
 
 fn parse_noncurrent_transition(transition: &Element) -> S3Result<TransitionAction> {
-    transition.only(&["NoncurrentDays", "NewerNoncurrentVersions", "StorageClass"])?;
+    transition.allow_only(&["NoncurrentDays", "NewerNoncurrentVersions", "StorageClass"])?;
     let action = TransitionAction {
         is_for_noncurrent: true,
         days: parse_in_range(transition, "NoncurrentDays", 0..=DAYS_MAX)?,
@@ -260,7 +260,7 @@ fn is_no_later<T: Ord>(first: Option<T>, second: Option<T>) -> bool {
 }
 
 fn parse_tag(tag: &Element) -> S3Result<Tag> {
-    tag.only(&["Key", "Value"])?;
+    tag.allow_only(&["Key", "Value"])?;
     Ok(Tag {
         key: tag.text_of("Key")?.ok_or_else(malformed)?,
         value: tag.text_of("Value")?.unwrap_or_default(),
@@ -283,7 +283,10 @@ fn parse_filter(filter: &Element, rule: &mut LifecycleRule) -> S3Result<()> {
              empty Filter.",
         ));
     }
-    let predicates = filter.child("And")?.unwrap_or(filter).only(&PREDICATES)?;
+    let predicates = filter
+        .child("And")?
+        .unwrap_or(filter)
+        .allow_only(&PREDICATES)?;
 
     // The tags keep their order, because Terraform waits until it reads back exactly what it has sent.
     rule.tags = predicates

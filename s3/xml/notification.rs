@@ -50,7 +50,7 @@ pub async fn parse(document: &[u8]) -> S3Result<Vec<NotificationRule>> {
         return Err(Code::NotImplemented
             .with("Hamster does not implement EventBridge. Use a webhook or Kafka."));
     }
-    if root.only(&ELEMENTS.map(|(_, name, _)| name))?.len() > RULES_MAX {
+    if root.allow_only(&ELEMENTS.map(|(_, name, _)| name))?.len() > RULES_MAX {
         return Err(invalid(format!(
             "A notification configuration may have at most {RULES_MAX} rules."
         )));
@@ -75,7 +75,7 @@ fn invalid(message: String) -> S3Error {
 }
 
 fn parse_rule(rule: &Element, element: RuleElement, arn_name: &str) -> S3Result<NotificationRule> {
-    rule.only(&["Id", arn_name, "Event", "Filter"])?;
+    rule.allow_only(&["Id", arn_name, "Event", "Filter"])?;
     let id = rule.text_of("Id")?.unwrap_or_default();
     if id.len() > ID_BYTES_MAX {
         return Err(invalid(format!(
@@ -156,10 +156,10 @@ fn parse_filter(rule: &Element) -> S3Result<(String, String)> {
     let mut prefix = None;
     let mut suffix = None;
     if let Some(filter) = rule.child("Filter")?
-        && let Some(key) = filter.only(&["S3Key"])?.child("S3Key")?
+        && let Some(key) = filter.allow_only(&["S3Key"])?.child("S3Key")?
     {
-        for part in key.only(&["FilterRule"])?.all("FilterRule") {
-            part.only(&["Name", "Value"])?;
+        for part in key.allow_only(&["FilterRule"])?.all("FilterRule") {
+            part.allow_only(&["Name", "Value"])?;
             let name = part.required("Name")?.text()?;
             let slot = match name.trim().to_ascii_lowercase().as_str() {
                 "prefix" => &mut prefix,

@@ -18,7 +18,7 @@ const YEARS_MAX: i64 = 100;
 /// Parses `ObjectLockConfiguration`.
 pub async fn parse_configuration(document: &[u8]) -> S3Result<BucketLock> {
     let root = Element::parse(document, "ObjectLockConfiguration", SETTING_XML_BYTES_MAX).await?;
-    root.only(&["ObjectLockEnabled", "Rule"])?;
+    root.allow_only(&["ObjectLockEnabled", "Rule"])?;
     let default = root.child("Rule")?.map(parse_rule).transpose()?;
     if root.required("ObjectLockEnabled")?.text()?.trim() != "Enabled" {
         return Err(malformed());
@@ -28,9 +28,9 @@ pub async fn parse_configuration(document: &[u8]) -> S3Result<BucketLock> {
 
 fn parse_rule(rule: &Element) -> S3Result<DefaultRetention> {
     let default = rule
-        .only(&["DefaultRetention"])?
+        .allow_only(&["DefaultRetention"])?
         .required("DefaultRetention")?;
-    default.only(&["Mode", "Days", "Years"])?;
+    default.allow_only(&["Mode", "Days", "Years"])?;
 
     let mode = parse_mode(default)?;
     let days = parse_period(default, "Days", DAYS_MAX)?;
@@ -90,7 +90,7 @@ pub fn write_configuration(lock: &BucketLock, out: &mut Vec<u8>) {
 /// Parses `Retention`; an empty one removes an object's retention.
 pub async fn parse_retention(document: &[u8]) -> S3Result<Option<Retention>> {
     let root = Element::parse(document, "Retention", SETTING_XML_BYTES_MAX).await?;
-    root.only(&["Mode", "RetainUntilDate"])?;
+    root.allow_only(&["Mode", "RetainUntilDate"])?;
     match (parse_mode(&root)?, root.text_of("RetainUntilDate")?) {
         (None, None) => Ok(None),
         (Some(mode), Some(date)) => Ok(Some(Retention {
@@ -113,7 +113,12 @@ pub fn write_retention(retention: &Retention, out: &mut Vec<u8>) {
 /// Parses `LegalHold`: whether it is on.
 pub async fn parse_legal_hold(document: &[u8]) -> S3Result<bool> {
     let root = Element::parse(document, "LegalHold", SETTING_XML_BYTES_MAX).await?;
-    match root.only(&["Status"])?.required("Status")?.text()?.trim() {
+    match root
+        .allow_only(&["Status"])?
+        .required("Status")?
+        .text()?
+        .trim()
+    {
         "ON" => Ok(true),
         "OFF" => Ok(false),
         _ => Err(malformed()),

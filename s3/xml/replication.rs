@@ -44,7 +44,7 @@ fn not_implemented(what: &str) -> S3Error {
 /// Parses and validates `ReplicationConfiguration`. A rule without an id gets one from its position.
 pub async fn parse(document: &[u8]) -> S3Result<Replication> {
     let root = Element::parse(document, "ReplicationConfiguration", DOCUMENT_BYTES_MAX).await?;
-    root.only(&["Role", "Rule"])?;
+    root.allow_only(&["Role", "Rule"])?;
     let role: String = root.value_of("Role")?.unwrap_or_default();
     if !(1..=CONSUMERS_PER_BUCKET_MAX).contains(&root.all("Rule").count()) {
         return Err(invalid(format!(
@@ -96,7 +96,7 @@ fn is_enabled(element: &Element) -> S3Result<bool> {
 /// absent.
 fn parse_status_of(parent: &Element, name: &str) -> S3Result<Option<bool>> {
     match parent.child(name)? {
-        Some(child) => is_enabled(child.only(&["Status"])?).map(Some),
+        Some(child) => is_enabled(child.allow_only(&["Status"])?).map(Some),
         None => Ok(None),
     }
 }
@@ -107,7 +107,7 @@ fn parse_rule(rule: &Element, default_target: &str) -> S3Result<ReplicationRule>
             "SourceSelectionCriteria: it copies replicas and encrypted objects like all others",
         ));
     }
-    rule.only(&[
+    rule.allow_only(&[
         "ID",
         "Priority",
         "Prefix",
@@ -184,10 +184,10 @@ fn parse_wording(rule: &Element) -> S3Result<RuleWording> {
     };
 
     if let Some(metrics) = destination.child("Metrics")? {
-        metrics.only(&["Status", "EventThreshold"])?;
+        metrics.allow_only(&["Status", "EventThreshold"])?;
         wording.enables_metrics = Some(is_enabled(metrics)?);
         if let Some(threshold) = metrics.child("EventThreshold")? {
-            wording.threshold_minutes = threshold.only(&["Minutes"])?.value_of("Minutes")?;
+            wording.threshold_minutes = threshold.allow_only(&["Minutes"])?.value_of("Minutes")?;
         }
     }
     Ok(wording)
@@ -196,7 +196,7 @@ fn parse_wording(rule: &Element) -> S3Result<RuleWording> {
 /// Returns a filter's prefix.
 fn parse_filter(filter: &Element) -> S3Result<String> {
     let conditions = match filter.child("And")? {
-        Some(and) => filter.only(&["And"]).and(Ok(and))?,
+        Some(and) => filter.allow_only(&["And"]).and(Ok(and))?,
         None => filter,
     };
 
@@ -204,7 +204,7 @@ fn parse_filter(filter: &Element) -> S3Result<String> {
         return Err(not_implemented("filters by tag"));
     }
     Ok(conditions
-        .only(&["Prefix"])?
+        .allow_only(&["Prefix"])?
         .text_of("Prefix")?
         .unwrap_or_default())
 }
@@ -222,7 +222,7 @@ fn parse_destination(destination: &Element, default_target: &str) -> S3Result<(S
     }
 
     // `Metrics` is accepted but changes nothing, because every rule has metrics.
-    destination.only(&["Bucket", "Account", "StorageClass", "Metrics"])?;
+    destination.allow_only(&["Bucket", "Account", "StorageClass", "Metrics"])?;
     let class: Option<String> = destination.value_of("StorageClass")?;
     if class.is_some_and(|class| class != "STANDARD") {
         return Err(not_implemented("a change of the storage class"));

@@ -1,6 +1,6 @@
 //! Reads the XML document of a setting into a tree.
 //!
-//! Call [`Element::only`] on each element that has children, so that nothing unknown is ignored.
+//! Call [`Element::allow_only`] on each element that has children, so that nothing unknown is ignored.
 
 use std::str::FromStr;
 
@@ -79,7 +79,7 @@ impl Element {
     }
 
     /// Checks that the element has no text, and only children with these names.
-    pub(crate) fn only(&self, names: &[&str]) -> S3Result<&Element> {
+    pub(crate) fn allow_only(&self, names: &[&str]) -> S3Result<&Element> {
         let mut children = self.children.iter();
         let has_other_child = children.any(|child| !names.contains(&child.name.as_str()));
         if has_other_child || !self.text.trim().is_empty() {

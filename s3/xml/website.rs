@@ -21,7 +21,7 @@ const REDIRECT_STATUSES: [u32; 7] = [301, 302, 303, 304, 305, 307, 308];
 /// rejects too.
 pub async fn parse(document: &[u8]) -> S3Result<Website> {
     let root = Element::parse(document, "WebsiteConfiguration", DOCUMENT_BYTES_MAX).await?;
-    root.only(&[
+    root.allow_only(&[
         "RedirectAllRequestsTo",
         "IndexDocument",
         "ErrorDocument",
@@ -38,7 +38,7 @@ pub async fn parse(document: &[u8]) -> S3Result<Website> {
         }
 
         target
-            .only(&["HostName", "Protocol"])?
+            .allow_only(&["HostName", "Protocol"])?
             .required("HostName")?;
         return Ok(Website {
             redirect_all: Some(parse_redirect(target)?),
@@ -53,7 +53,7 @@ pub async fn parse(document: &[u8]) -> S3Result<Website> {
         )
         .field("ArgumentValue", "null"));
     };
-    let suffix = index.only(&["Suffix"])?.required("Suffix")?.text()?;
+    let suffix = index.allow_only(&["Suffix"])?.required("Suffix")?.text()?;
     if suffix.contains('/') || ObjectKey::parse(suffix.as_str()).is_err() {
         return Err(invalid_argument(
             "IndexDocument",
@@ -83,7 +83,7 @@ fn invalid_argument(name: &str, message: &str) -> S3Error {
 }
 
 fn parse_error_key(document: &Element) -> S3Result<String> {
-    let key = document.only(&["Key"])?.required("Key")?.text()?;
+    let key = document.allow_only(&["Key"])?.required("Key")?.text()?;
     match ObjectKey::parse(key) {
         Ok(key) => Ok(key.into_string()),
         Err(_) => Err(invalid_argument(
@@ -94,7 +94,7 @@ fn parse_error_key(document: &Element) -> S3Result<String> {
 }
 
 fn parse_rules(rules: &Element) -> S3Result<Vec<RoutingRule>> {
-    let count = rules.only(&["RoutingRule"])?.len();
+    let count = rules.allow_only(&["RoutingRule"])?.len();
     if count > RULES_MAX {
         return Err(Code::InvalidRequest.with(format!(
             "The configuration has {count} routing rules, but the limit is {RULES_MAX}."
@@ -105,9 +105,9 @@ fn parse_rules(rules: &Element) -> S3Result<Vec<RoutingRule>> {
 
 fn parse_rule(element: &Element) -> S3Result<RoutingRule> {
     let redirect = element
-        .only(&["Condition", "Redirect"])?
+        .allow_only(&["Condition", "Redirect"])?
         .required("Redirect")?;
-    redirect.only(&[
+    redirect.allow_only(&[
         "HostName",
         "Protocol",
         "ReplaceKeyPrefixWith",
@@ -124,7 +124,7 @@ fn parse_rule(element: &Element) -> S3Result<RoutingRule> {
     };
     if let Some(condition) = element.child("Condition")? {
         if condition
-            .only(&["KeyPrefixEquals", "HttpErrorCodeReturnedEquals"])?
+            .allow_only(&["KeyPrefixEquals", "HttpErrorCodeReturnedEquals"])?
             .len()
             == 0
         {

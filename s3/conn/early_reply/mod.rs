@@ -26,7 +26,7 @@ use crate::xml::write::DECLARATION;
 
 /// The progress of an early reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Progress {
+enum ReplyState {
     /// The reply must not begin before the work is done.
     Never,
     /// The reply may begin early.
@@ -42,7 +42,7 @@ pub(crate) struct EarlyReply {
     service: Rc<Service>,
     pub(crate) request_id: RequestId,
     since: Instant,
-    state: Progress,
+    state: ReplyState,
     /// The header lines of the operation, for a reply that begins early.
     headers: Vec<u8>,
     /// The CORS header lines, for any reply to the request.
@@ -65,7 +65,7 @@ impl EarlyReply {
             service: service.clone(),
             request_id: *request_id,
             since: started,
-            state: Progress::Never,
+            state: ReplyState::Never,
             headers: Vec::new(),
             cors: Vec::new(),
             chunked: !head.is_http_1_0(),
@@ -80,7 +80,7 @@ impl EarlyReply {
         if self.has_begun() {
             return self.headers == headers;
         }
-        self.state = Progress::Waiting;
+        self.state = ReplyState::Waiting;
         self.headers = headers;
         true
     }
@@ -88,31 +88,31 @@ impl EarlyReply {
     /// Prevents the reply from beginning early, unless it has already begun.
     pub(crate) fn forbid(&mut self) {
         if !self.has_begun() {
-            self.state = Progress::Never;
+            self.state = ReplyState::Never;
         }
     }
 
     /// Whether the client may have received the header lines.
     pub(crate) fn has_begun(&self) -> bool {
-        matches!(self.state, Progress::Begun | Progress::Lost(_))
+        matches!(self.state, ReplyState::Begun | ReplyState::Lost(_))
     }
 
     /// The time until the next keepalive; `None` if the client gets none.
     pub(crate) fn next_keepalive(&self) -> Option<Duration> {
         match self.state {
-            Progress::Waiting => Some(self.since + DEFERRED_AFTER - io::now()),
-            Progress::Begun => Some(KEEPALIVE_INTERVAL),
-            Progress::Never | Progress::Lost(_) => None,
+            ReplyState::Waiting => Some(self.since + DEFERRED_AFTER - io::now()),
+            ReplyState::Begun => Some(KEEPALIVE_INTERVAL),
+            ReplyState::Never | ReplyState::Lost(_) => None,
         }
     }
 
     /// Sends the client a keepalive.
     pub(crate) async fn send_keepalive(&mut self, body: &mut Body<'_>) {
         let mut out = Vec::new();
-        if self.state == Progress::Waiting {
+        if self.state == ReplyState::Waiting {
             engine::reach!("reply-deferred");
             if body.send_continue().await.is_err() {
-                self.state = Progress::Lost(Sent::Lost);
+                self.state = ReplyState::Lost(Sent::Lost);
                 return;
             }
 
@@ -131,8 +131,8 @@ impl EarlyReply {
 
     async fn send(&mut self, body: &mut Body<'_>, bytes: &[u8]) {
         self.state = match body.wire().write_all(bytes).await {
-            Ok(()) => Progress::Begun,
-            Err(error) => Progress::Lost(Sent::of(Err(error))),
+            Ok(()) => ReplyState::Begun,
+            Err(error) => ReplyState::Lost(Sent::of(Err(error))),
         };
     }
 
@@ -154,7 +154,7 @@ impl EarlyReply {
 
     async fn send_or_fail(&mut self, body: &mut Body<'_>, bytes: &[u8]) -> S3Result<()> {
         self.send(body, bytes).await;
-        if self.state != Progress::Begun {
+        if self.state != ReplyState::Begun {
             return Err(Code::IncompleteBody.with("The client has stopped reading."));
         }
         Ok(())
@@ -201,7 +201,7 @@ impl EarlyReply {
             error.log_if_internal(self.request_id.as_str());
         }
 
-        if let Progress::Lost(sent) = self.state {
+        if let ReplyState::Lost(sent) = self.state {
             engine::reach!("client-of-a-deferred-reply-left", !self.is_stream);
             return Ended {
                 sent,

@@ -75,7 +75,7 @@ struct Origin {
 
 /// The result of the previous attempt to open a version, if that version may have been reclaimed.
 #[derive(Default)]
-pub(crate) struct Reclaimed {
+pub(crate) struct PreviousAttempt {
     version: Option<Arc<VersionRecord>>,
     /// The error of that attempt. It is `None` if all drives answered that they do not have the blob.
     error: Option<S3Error>,
@@ -109,20 +109,20 @@ impl ObjectStream {
     /// The blobs of the window stay pinned until they have been read, even if the version is replaced.
     ///
     /// # Errors
-    /// Fails if the bytes cannot be decrypted, or if the previous attempt (`reclaimed`) could not read the shards of
-    /// this same record.
+    /// Fails if the bytes cannot be decrypted, or if the previous attempt (`previous_attempt`) could not read the
+    /// shards of this same record.
     pub(crate) async fn open(
         access: BlobAccess<'_>,
         holder: &Rc<BudgetHolder>,
-        reclaimed: &mut Reclaimed,
+        previous_attempt: &mut PreviousAttempt,
         version: Arc<VersionRecord>,
         located: Option<LocatedShard>,
         range: Range<u64>,
     ) -> S3Result<Option<Box<ObjectStream>>> {
         // If the record has not changed since the previous attempt, that attempt's error is real. Trying again would
         // only wait for the same timeouts.
-        if let Some(error) = reclaimed.error.take()
-            && reclaimed.version.as_ref() == Some(&version)
+        if let Some(error) = previous_attempt.error.take()
+            && previous_attempt.version.as_ref() == Some(&version)
         {
             return Err(error);
         }
@@ -159,7 +159,7 @@ impl ObjectStream {
         match stream.begin().await {
             Ok(()) => Ok(Some(stream)),
             Err(Unreadable::NotStored) => {
-                let previous = reclaimed.version.replace(stream.version.clone());
+                let previous = previous_attempt.version.replace(stream.version.clone());
                 // If the record has not changed since the last attempt, its bytes are really
                 // missing.
                 if previous.is_some_and(|previous| previous == stream.version) {
@@ -169,8 +169,8 @@ impl ObjectStream {
                 Ok(None)
             }
             Err(Unreadable::ShardsFailed(error)) => {
-                reclaimed.version = Some(stream.version.clone());
-                reclaimed.error = Some(error);
+                previous_attempt.version = Some(stream.version.clone());
+                previous_attempt.error = Some(error);
                 Ok(None)
             }
             Err(Unreadable::Failed(error)) => Err(error),

@@ -97,11 +97,11 @@ async fn object(service: &Rc<Service>, parts: usize) -> Arc<VersionRecord> {
 
 async fn open(service: &Service, version: &Arc<VersionRecord>, range: Range<u64>) -> ObjectStream {
     let holder = service.shard_store.budget().holder();
-    let mut reclaimed = Reclaimed::default();
+    let mut previous_attempt = PreviousAttempt::default();
     let opened = ObjectStream::open(
         BlobAccess::new(service, None),
         &holder,
-        &mut reclaimed,
+        &mut previous_attempt,
         version.clone(),
         None,
         range,
@@ -351,12 +351,13 @@ fn a_reclaimed_version_is_resolved_again_though_one_of_its_drives_is_down() {
         let successor = object(&service, 1).await;
 
         let holder = service.shard_store.budget().holder();
-        let mut reclaimed = Reclaimed::default();
+        let mut previous_attempt = PreviousAttempt::default();
         let mut is_opened = async |version: &Arc<VersionRecord>| {
             let access = BlobAccess::new(&service, None);
             let range = 0..version.size;
             let version = version.clone();
-            let opened = ObjectStream::open(access, &holder, &mut reclaimed, version, None, range);
+            let opened =
+                ObjectStream::open(access, &holder, &mut previous_attempt, version, None, range);
             match opened.await {
                 Ok(stream) => Ok(stream.is_some()),
                 Err(error) => Err(error.code()),

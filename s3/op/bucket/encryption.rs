@@ -83,8 +83,8 @@ fn write(rule: EncryptionRule, out: &mut Vec<u8>) {
 /// Parses `ServerSideEncryptionConfiguration`, and rejects a rule that asks for anything but SSE-S3.
 async fn parse(document: &[u8]) -> S3Result<EncryptionRule> {
     let root = Element::parse(document, ROOT, SETTING_XML_BYTES_MAX).await?;
-    let element = root.only(&["Rule"])?.required("Rule")?;
-    element.only(&[BY_DEFAULT, "BucketKeyEnabled", BLOCKED_TYPES])?;
+    let element = root.allow_only(&["Rule"])?.required("Rule")?;
+    element.allow_only(&[BY_DEFAULT, "BucketKeyEnabled", BLOCKED_TYPES])?;
 
     let mut rule = EncryptionRule::default();
     if let Some(text) = element.text_of("BucketKeyEnabled")? {
@@ -92,7 +92,10 @@ async fn parse(document: &[u8]) -> S3Result<EncryptionRule> {
     }
 
     if let Some(blocked) = element.child(BLOCKED_TYPES)? {
-        for kind in blocked.only(&["EncryptionType"])?.all("EncryptionType") {
+        for kind in blocked
+            .allow_only(&["EncryptionType"])?
+            .all("EncryptionType")
+        {
             if kind.text()?.trim() != "NONE" {
                 return Err(
                     Code::NotImplemented.with("Blocking SSE-C per bucket is not implemented.")
@@ -111,7 +114,7 @@ async fn parse(document: &[u8]) -> S3Result<EncryptionRule> {
 
 /// Checks that `ApplyServerSideEncryptionByDefault` asks for SSE-S3.
 fn check_algorithm(by_default: &Element) -> S3Result<()> {
-    by_default.only(&["SSEAlgorithm", "KMSMasterKeyID"])?;
+    by_default.allow_only(&["SSEAlgorithm", "KMSMasterKeyID"])?;
     let has_key_id = by_default.text_of("KMSMasterKeyID")?.is_some();
     match by_default.required("SSEAlgorithm")?.text()?.trim() {
         "AES256" if has_key_id => Err(Code::InvalidArgument

@@ -24,7 +24,7 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = xml_body::read(ex).await?;
     let root = Element::parse(&document, ROOT, SETTING_XML_BYTES_MAX).await?;
-    let name = root.only(&[CLASS])?.required(CLASS)?.text()?;
+    let name = root.allow_only(&[CLASS])?.required(CLASS)?.text()?;
     let class = storage_class_named(name.trim().as_bytes())?;
     ex.change_plain_setting(PlainSetting::default_storage_class(class), 200)
         .await

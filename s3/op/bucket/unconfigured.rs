@@ -61,7 +61,10 @@ impl Switch {
     async fn require_off(&self, ex: &mut Exchange<'_, '_>) -> S3Result<()> {
         let document = xml_body::read(ex).await?;
         let root = Element::parse(&document, self.root, SETTING_XML_BYTES_MAX).await?;
-        let text = root.only(&[self.element])?.required(self.element)?.text()?;
+        let text = root
+            .allow_only(&[self.element])?
+            .required(self.element)?
+            .text()?;
 
         match text.trim() {
             value if value == self.off => Ok(()),
@@ -112,7 +115,7 @@ pub(crate) async fn logging(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 pub(crate) async fn put_logging(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = xml_body::read(ex).await?;
     let root = Element::parse(&document, LOGGING_ROOT, SETTING_XML_BYTES_MAX).await?;
-    if root.only(&["LoggingEnabled"])?.len() > 0 {
+    if root.allow_only(&["LoggingEnabled"])?.len() > 0 {
         return Err(not_implemented_with(ex, "LoggingEnabled"));
     }
 

@@ -53,7 +53,7 @@ struct Configuration {
 /// Parses `VersioningConfiguration`.
 async fn parse(document: &[u8]) -> S3Result<Configuration> {
     let root = Element::parse(document, "VersioningConfiguration", SETTING_XML_BYTES_MAX).await?;
-    root.only(&["Status", "MfaDelete"])?;
+    root.allow_only(&["Status", "MfaDelete"])?;
     let state = match root.value_of::<String>("Status")?.as_deref() {
         None => None,
         Some("Enabled") => Some(Versioning::Enabled),

@@ -23,7 +23,7 @@ use raft::state::record::{
     StorageClass, Tags, UploadRecord, VersionRecord, Versioning,
 };
 
-use crate::conn::object_stream::{BlobAccess, Reclaimed};
+use crate::conn::object_stream::{BlobAccess, PreviousAttempt};
 use crate::conn::{ObjectStream, Reply};
 use crate::error::{Code, S3Result};
 use crate::http::response::ResponseHead;
@@ -664,7 +664,7 @@ impl Source {
         range: impl Fn(&VersionRecord) -> S3Result<Range<u64>>,
     ) -> S3Result<Source> {
         let key = ex.customer_key(&encryption::SOURCE_KEY_HEADERS)?;
-        let mut reclaimed = Reclaimed::default();
+        let mut previous_attempt = PreviousAttempt::default();
         // The permit from an earlier iteration, and whether it is for a small copy.
         let mut held_permit = None;
         // The version whose id an early reply has already sent.
@@ -709,7 +709,7 @@ impl Source {
             let opened = ObjectStream::open(
                 BlobAccess::new(ex.service, key.as_ref()),
                 ex.holder,
-                &mut reclaimed,
+                &mut previous_attempt,
                 version.clone(),
                 None,
                 range,

@@ -9,7 +9,7 @@ use raft::metadata::Resolved;
 use raft::state::command::Selector;
 use raft::state::record::{ChecksumType, ObjectHeaders, ObjectLock, StorageClass, VersionRecord};
 
-use crate::conn::object_stream::{BlobAccess, Reclaimed};
+use crate::conn::object_stream::{BlobAccess, PreviousAttempt};
 use crate::conn::{ObjectStream, Reply, ReplyBody};
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::head::RequestHead;
@@ -29,9 +29,9 @@ use crate::request::{checksum, object_lock};
 /// Handles GetObject.
 pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let read = ReadRequest::parse(ex)?;
-    let mut reclaimed = Reclaimed::default();
+    let mut previous_attempt = PreviousAttempt::default();
     if needs_round_trip(ex)
-        && let Some(reply) = Box::pin(read_during_barrier(ex, &read, &mut reclaimed)).await?
+        && let Some(reply) = Box::pin(read_during_barrier(ex, &read, &mut previous_attempt)).await?
     {
         return Ok(reply);
     }
@@ -45,7 +45,7 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         if replication::has_status(ex, &object.version) {
             Box::pin(replication::add_status(ex, &object.version, &mut head)).await?;
         }
-        if let Some(body) = open_body(ex, &read, object, &selection, &mut reclaimed).await? {
+        if let Some(body) = open_body(ex, &read, object, &selection, &mut previous_attempt).await? {
             return Ok(Reply { body, ..head });
         }
     }
@@ -62,7 +62,7 @@ pub(crate) enum Page {
 /// Like [`get`] or [`head`], for the website port.
 pub(crate) async fn page(ex: &Exchange<'_, '_>) -> S3Result<Page> {
     let read = ReadRequest::parse(ex)?;
-    let mut reclaimed = Reclaimed::default();
+    let mut previous_attempt = PreviousAttempt::default();
     loop {
         let object = find(ex, &read.version, Lookup::RecordAndLocation).await?;
         let headers = object.version.headers.as_ref();
@@ -75,7 +75,7 @@ pub(crate) async fn page(ex: &Exchange<'_, '_>) -> S3Result<Page> {
         let body = if ex.route.operation == Operation::HeadObject {
             Some(ReplyBody::LengthOnly(selection.length))
         } else {
-            open_body(ex, &read, object, &selection, &mut reclaimed).await?
+            open_body(ex, &read, object, &selection, &mut previous_attempt).await?
         };
         if let Some(body) = body {
             return Ok(Page::Content(Reply { body, ..head }));
@@ -85,7 +85,9 @@ pub(crate) async fn page(ex: &Exchange<'_, '_>) -> S3Result<Page> {
 
 /// Whether the request still has to pass a [read barrier](crate::pipeline) that needs a round trip to other nodes.
 fn needs_round_trip(ex: &Exchange<'_, '_>) -> bool {
-    !ex.access.is_fresh.get() && !ex.service.metadata.is_alone() && ex.access.view.is_none()
+    !ex.access.has_passed_barrier.get()
+        && !ex.service.metadata.is_alone()
+        && ex.access.view.is_none()
 }
 
 /// Passes the read barrier. If only few bytes are requested, concurrently reads them from the version that this node
@@ -94,7 +96,7 @@ fn needs_round_trip(ex: &Exchange<'_, '_>) -> bool {
 async fn read_during_barrier(
     ex: &mut Exchange<'_, '_>,
     read: &ReadRequest<'_>,
-    reclaimed: &mut Reclaimed,
+    previous_attempt: &mut PreviousAttempt,
 ) -> S3Result<Option<Reply>> {
     let read_early = async |resolved: Resolved| {
         let presumed = FoundObject {
@@ -106,7 +108,7 @@ async fn read_during_barrier(
         if selection.length > SMALL_BLOB_BYTES as u64 {
             return None;
         }
-        Some(open_body(ex, read, presumed, &selection, reclaimed).await)
+        Some(open_body(ex, read, presumed, &selection, previous_attempt).await)
     };
 
     let metadata = &ex.service.metadata;
@@ -123,7 +125,7 @@ async fn read_during_barrier(
 
     let body = match early_body.flatten() {
         Some(opened) => opened?,
-        None => open_body(ex, read, object, &selection, reclaimed).await?,
+        None => open_body(ex, read, object, &selection, previous_attempt).await?,
     };
     Ok(body.map(|body| Reply { body, ..head }))
 }
@@ -158,7 +160,7 @@ async fn open_body(
     read: &ReadRequest<'_>,
     object: FoundObject,
     selection: &Selection,
-    reclaimed: &mut Reclaimed,
+    previous_attempt: &mut PreviousAttempt,
 ) -> S3Result<Option<ReplyBody>> {
     if selection.length == 0 {
         return Ok(Some(ReplyBody::Empty));
@@ -177,7 +179,7 @@ async fn open_body(
     let opened = ObjectStream::open(
         BlobAccess::new(ex.service, read.customer_key.as_ref()),
         ex.holder,
-        reclaimed,
+        previous_attempt,
         object.version,
         object.located,
         range,

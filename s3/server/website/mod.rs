@@ -19,7 +19,7 @@ use crate::http::response::reason;
 use crate::http::uri::{self, Plus};
 use crate::name::{BucketName, ObjectKey};
 use crate::op::object::get::{self, Page};
-use crate::operation::{Class, Operation};
+use crate::operation::{Operation, RequestClass};
 use crate::pipeline::{Exchange, check_head};
 use crate::route::{Route, bucket_of_host};
 use crate::service::RequestId;
@@ -64,7 +64,9 @@ pub(super) async fn serve(
     logged_error: &mut Option<Code>,
 ) -> S3Result<Reply> {
     let admission = &ex.service.admission;
-    let admitted = admission.admit(&ex.access.principal, Class::Get).await?;
+    let admitted = admission
+        .admit(&ex.access.principal, RequestClass::Get)
+        .await?;
     admitted
         .run(ex.holder, pin!(serve_admitted(ex, logged_error)))
         .await
@@ -214,7 +216,7 @@ async fn read(ex: &mut Exchange<'_, '_>, key: ObjectKey, purpose: Purpose) -> S3
         ex.route.operation
     };
 
-    ex.access.is_fresh.set(true);
+    ex.access.has_passed_barrier.set(true);
     ex.access.depends_on_object = false;
     let route = Route {
         bucket: ex.route.bucket.clone(),

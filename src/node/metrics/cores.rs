@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use engine::transport::link_pool::Peer;
-use s3::service::counters::Class;
+use s3::service::counters::RequestClass;
 
 use super::families::Families;
 use super::histograms;
@@ -42,7 +42,7 @@ pub(super) fn requests(out: &mut Families, cores: &Cores) {
         counter hamster_connections_refused_total = |core| core.connections_refused;
         /// Requests refused with SlowDown because they had queued for too long
         counter hamster_requests_shed_total[class] = |core| {
-            Class::ALL.map(|class| [class.name()]).into_iter().zip(core.requests_shed)
+            RequestClass::ALL.map(|class| [class.name()]).into_iter().zip(core.requests_shed)
         };
         /// Writes refused with SlowDown because their key had too many commands in flight for 20 s
         counter hamster_commands_shed_total = |core| core.commands_shed;

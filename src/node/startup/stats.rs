@@ -11,7 +11,7 @@ use engine::io::{self, sleep};
 use engine::segment::{Stats, Store};
 use engine::shard::ShardStore;
 use raft::Metadata;
-use s3::service::counters::Class;
+use s3::service::counters::RequestClass;
 use s3::service::{MetricsSource, RequestRecord, Service};
 
 use crate::cluster::peer_pool::PeerPool;
@@ -143,7 +143,7 @@ fn core_stats(sources: &Sources) -> CoreStats {
                 count: *count,
             })
             .collect();
-        stats.latency = Class::ALL
+        stats.latency = RequestClass::ALL
             .iter()
             .zip(counters.latency_us.borrow().iter())
             .map(|(class, histogram)| Latency {
