@@ -30,6 +30,8 @@ const CACHE_BYTES: usize = 8 << 20;
 const TOKEN_BYTES_MAX: usize = 8 << 10;
 /// The length of the MAC at the end of a decoded session token, in bytes.
 const MAC_BYTES: usize = 16;
+/// The length of a session's secret before it is encoded as 40 hexadecimal digits, in bytes.
+const SESSION_SECRET_BYTES: usize = 20;
 /// The first byte of a decoded session token.
 const TOKEN_VERSION: u8 = 1;
 /// A shorter secret may have been chosen by a person, and so could be guessed. Generated secrets
@@ -381,7 +383,9 @@ impl Identities {
         identity.access_key = token.access_key_id.into();
         identity.expires_ms = expires_ms;
 
-        let secret = Zeroizing::new(hex::encode(&sign(&key[..], b"secret")[..20]));
+        let secret = Zeroizing::new(hex::encode(
+            &sign(&key[..], b"secret")[..SESSION_SECRET_BYTES],
+        ));
         Ok((Secret::new(secret.as_str()), identity, bytes + text.len()))
     }
 }

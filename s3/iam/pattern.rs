@@ -78,6 +78,9 @@ pub(super) struct Pattern {
     tokens: Vec<Token>,
 }
 
+/// The [cost](Pattern::cost) of a variable after a wildcard. Every other token costs 1.
+const VARIABLE_COST: usize = 8;
+
 /// The text that stands for each wildcard in an [`Example`].
 pub(super) const WILDCARD_EXAMPLE: &str = "x";
 
@@ -235,7 +238,7 @@ impl Pattern {
         }
         tokens
             .map(|token| match token {
-                Token::Variable(_) => 8,
+                Token::Variable(_) => VARIABLE_COST,
                 Token::Text(_) | Token::Any | Token::One => 1,
             })
             .sum()

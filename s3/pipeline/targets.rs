@@ -11,7 +11,9 @@ use std::time::Duration;
 use engine::io::timeout;
 use raft::Metadata;
 use raft::state::changes::read;
-use raft::state::record::{BucketRecord, NotificationRule, Replication, TargetRecord, Versioning};
+use raft::state::record::{
+    BucketRecord, NotificationRule, Replication, ReplicationRule, TargetRecord, Versioning,
+};
 
 use super::authorise::Check;
 use super::context::Details;
@@ -124,6 +126,14 @@ pub async fn check_replicas(
     timeout(CHECK_TIMEOUT, check).await.unwrap_or(Ok(()))
 }
 
+/// Whether two rules have the same replica bucket, and treat deletes in the same way.
+fn replicates_alike(old: &ReplicationRule, new: &ReplicationRule) -> bool {
+    old.target == new.target
+        && old.bucket == new.bucket
+        && old.copies_markers == new.copies_markers
+        && old.deletes_versions == new.deletes_versions
+}
+
 async fn check_new_rules(
     metadata: &Metadata,
     check_replica: &ReplicaCheck,
@@ -140,19 +150,7 @@ async fn check_new_rules(
             .replication_rules()
             .iter()
             .filter(|old| old.is_enabled);
-        if in_effect.any(|old| {
-            (
-                &old.target,
-                &old.bucket,
-                old.copies_markers,
-                old.deletes_versions,
-            ) == (
-                &rule.target,
-                &rule.bucket,
-                rule.copies_markers,
-                rule.deletes_versions,
-            )
-        }) {
+        if in_effect.any(|old| replicates_alike(old, rule)) {
             continue;
         }
 
