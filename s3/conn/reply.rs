@@ -282,7 +282,10 @@ async fn send_object(
                 Ok(_) => wire.write(&slices_of(head, &stream)).await,
                 Err(error) => {
                     engine::reach!("download-broken-off");
-                    tracing::warn!(%error, "a download was cut off because its object cannot be read");
+                    tracing::warn!(
+                        %error,
+                        "a download was cut off because its object cannot be read; see `hamster status`"
+                    );
                     return Ok(Sent::Aborted(error.code()));
                 }
             },

@@ -75,7 +75,10 @@ async fn accept(service: Rc<Service>, port: Port, listener: Listener) {
                     ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset
                 ) => {}
             Err(error) => {
-                tracing::warn!(%error, "cannot accept an S3 connection; retrying");
+                tracing::warn!(
+                    %error,
+                    "cannot accept an S3 connection; retrying; if this persists, check the limit on open files"
+                );
                 io::sleep(PAUSE_AFTER_ERROR).await;
             }
         }
