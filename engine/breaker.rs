@@ -7,8 +7,9 @@
 //! | open | is skipped | half-open, when a probe passes after the back-off |
 //! | half-open | is used on trial | closed, when real work succeeds; open, when it fails |
 //!
-//! A probe can only prove a fault, so it never closes the breaker. The back-off doubles with each failure, and is
-//! forgotten only after a long time without one. A part that flaps is therefore skipped for longer and longer.
+//! A *probe* is a test that the caller runs while the part is skipped. A part may pass a probe and still fail at real
+//! work, so a probe never closes the breaker. The back-off doubles with each failure, and is forgotten only after a
+//! long time without one. A part that flaps is therefore skipped for longer and longer.
 
 use std::time::Duration;
 
@@ -101,11 +102,12 @@ impl CircuitBreaker {
             .is_some_and(|end| self.state == BreakerState::Open || now < end)
     }
 
-    /// Returns the end of the probation, during which the part should only get work that is cheap
-    /// to repeat; `None` after a single failure.
+    /// Returns the end of the *probation*, during which the part should only get work that is cheap to repeat; `None`
+    /// after a single failure.
     ///
-    /// The back-off alone does not protect work that lasts longer than the gap between two
-    /// failures. So after a long back-off, the part must work for the same time again.
+    /// The back-off alone does not protect work that lasts longer than the gap between two failures. The probation
+    /// therefore lasts for twice the back-off from the last failure, so that the part must work for as long as it was
+    /// skipped. It is never shorter than the longest back-off.
     pub fn probation_end(&self) -> Option<Instant> {
         let longest = BREAKER_BACKOFF.longest;
         (self.failures > 1).then(|| self.failed_at + longest.max(2 * self.backoff()))

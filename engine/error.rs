@@ -68,7 +68,7 @@ pub mod busy {
     pub const DRIVE_OPENING: &str = "a drive is still opening";
     /// Another node has rejected a shard for one of the reasons in this module.
     pub const PEER_BUSY: &str = "another node is busy";
-    /// A stalled upload could not read back the bytes that it had spilled to disk.
+    /// A stalled upload could not read back the bytes that it had moved from memory to disk (*spilled*).
     pub const SPILL_LOST: &str = "the spilled part of the upload was lost on disk";
     /// Other uploads have reserved all the disk space that unfinished uploads may take.
     pub const SPACE_RESERVED: &str = "the disk space for bodies in progress is reserved";

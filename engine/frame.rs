@@ -1,4 +1,5 @@
-//! The on-disk block format: payload is framed in blocks that are checksummed, encrypted and read individually.
+//! The on-disk block format. A shard's *payload* is cut into blocks that are checksummed, encrypted and read
+//! individually. *Framed* bytes are the blocks as they are stored, including their padding and trailers.
 //!
 //! A shard is a run of blocks. Each block but the last holds [`BLOCK_PAYLOAD_BYTES`] of payload and a trailer of
 //! [`BLOCK_TRAILER_BYTES`], together 64 KiB. The last block holds the rest of the payload, padded with zeros to a
@@ -118,7 +119,8 @@ pub fn blocks_of(range: Range<u64>) -> Range<u64> {
 fn checksum([body, trailer]: [&[u8]; 2], id: BlockId) -> u32 {
     const COVERED_BYTES: usize = BLOCK_TRAILER_BYTES - CRC.end;
 
-    // An update of the CRC has a fixed cost that exceeds the cost of these few bytes, so join them into one update.
+    // An update of the CRC has a fixed cost that exceeds the cost of these few bytes, so join them into one update. The
+    // identity takes 21 bytes: 16 for the data id, 1 for the shard, and 4 for the block.
     let mut rest = [0; COVERED_BYTES + 21];
     let (covered, salt) = rest.split_at_mut(COVERED_BYTES);
     covered.copy_from_slice(trailer);
@@ -179,7 +181,8 @@ pub fn verify_block(block: &[u8], id: BlockId) -> Result<Content<'_>> {
     content_of(block, id.block)
 }
 
-/// Parses a block without verifying its checksum. Use it only if the authentication tag is verified afterwards.
+/// Parses a block without verifying its checksum. Use it only if the block was already verified, or if its
+/// authentication tag is verified afterwards.
 ///
 /// # Errors
 /// Fails like [`verify_block`] if the length or the trailer is invalid.

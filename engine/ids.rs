@@ -142,6 +142,8 @@ impl IdGenerator {
             }
         }
 
+        // The fields of a UUIDv7 are the time (48 bits), the version 7 (4), random bits (12), the variant 0b10 (2) and
+        // more random bits (62).
         let high = (self.last_random >> 62) & 0xfff;
         let low = self.last_random & ((1 << 62) - 1);
         let ms = u128::from(self.last_ms & 0xffff_ffff_ffff);
@@ -162,6 +164,9 @@ pub struct Origin {
 
 impl Origin {
     /// Returns this origin's id with the sequence number `count`, which must be below 2^62.
+    ///
+    /// The fields are the node (16 bits), the incarnation (32), the UUID version 8 (4), the core (12), the UUID variant
+    /// 0b10 (2) and the count (62).
     pub fn id(self, count: u64) -> [u8; 16] {
         let high = u64::from(self.node) << 48 | u64::from(self.incarnation) << 16 | 8 << 12;
         let high = high | u64::from(self.core & 0xfff);

@@ -23,9 +23,9 @@ pub const SLICE_PAYLOAD_BYTES: usize = SLICE_BLOCKS * BLOCK_PAYLOAD_BYTES;
 
 /// Largest payload that is stored as one record in a log segment, bytes.
 pub const SMALL_BLOB_BYTES: usize = 128 << 10;
-/// Largest framed size of a shard of an erasure-coded blob that is stored as one record in a log segment, bytes. It
-/// exceeds [`SMALL_BLOB_BYTES`] because blocks do not divide evenly among shards: a blob of 256 KiB with the profile
-/// 2+1 has a shard of two blocks and 128 bytes.
+/// Largest [framed](crate::frame) size of a shard of an erasure-coded blob that is stored as one record in a log
+/// segment, bytes. It exceeds [`SMALL_BLOB_BYTES`] because blocks do not divide evenly among shards: a blob of 256 KiB
+/// with the profile 2+1 has a shard of two blocks and 128 bytes.
 pub const SMALL_SHARD_BYTES: usize = if cfg!(sim) { 72 << 10 } else { 144 << 10 };
 /// On a node with at least this many cores, core 0 is reserved for Raft, whose work grows with the writes of all cores.
 pub const CORES_TO_RESERVE_ONE: usize = if cfg!(sim) { 3 } else { 8 };
@@ -208,8 +208,8 @@ pub const LARGE_BATCH_BYTES: u64 = if cfg!(sim) { 16 << 10 } else { 64 << 10 };
 /// The size at which a summary of log segments is full, and is no longer merged, bytes. A hard drive reads this much in
 /// the time of three seeks.
 pub const FULL_SUMMARY_BYTES: u64 = if cfg!(sim) { 8 << 10 } else { 8 << 20 };
-/// A store's newest summary is rewritten once that summary and the logs that were sealed after it add up to this many
-/// files.
+/// A store's newest summary is rewritten once that summary and the log segments that were sealed after it add up to
+/// this many files.
 pub const PIECES_PER_SUMMARY: usize = if cfg!(sim) { 2 } else { 8 };
 /// Number of freed log segments that are kept for reuse. Any others are removed.
 pub const FREE_LOG_SEGMENTS: usize = 4;
@@ -224,8 +224,8 @@ pub const RESERVE_DIVISOR: u64 = 3;
 pub const MIN_RESERVE_BYTES: u64 = if cfg!(sim) { RESERVE_BYTES } else { 16 << 20 };
 /// A drive with less room than this counts as full, bytes. Any small blob fits into this much room.
 pub const LEAST_ROOM_BYTES: u64 = MAX_RECORD_BODY_BYTES as u64;
-/// If the cluster has several drives, a drive's capacity divided by this is kept free for repair
-/// and drains.
+/// If the cluster has several drives, clients must leave a drive's capacity divided by this free, in addition to the
+/// reserve. This *headroom* is for repair and drains.
 pub const REPAIR_HEADROOM_DIVISOR: u64 = 100;
 /// Upper limit of a drive's headroom for repair and drains, bytes.
 pub const REPAIR_HEADROOM_MAX_BYTES: u64 = 8 << 30;
@@ -253,7 +253,7 @@ pub const CACHE_LONG_READS_DIVISOR: usize = 4;
 pub const IDS_PER_REQUEST: usize = if cfg!(sim) { 2 } else { 500 };
 /// Maximum number of blocks of one shard in a step of a rebuild or a scrub; a power of two.
 pub const REBUILD_BLOCKS: usize = if cfg!(sim) { 2 } else { PIECE_BLOCKS };
-/// Longest read that covers several neighbouring shards, for the scrub and for moves, bytes.
+/// Longest read that covers several neighbouring shards, for the scrub and for moving shards in disk order, bytes.
 pub const SWEEP_READ_BYTES: usize = REBUILD_BLOCKS * BLOCK_BYTES;
 /// Maximum number of steps that the rebuild of one shard reads at the same time.
 pub const REBUILD_STEPS_IN_FLIGHT: usize = 3;

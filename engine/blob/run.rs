@@ -97,7 +97,8 @@ impl Run {
     }
 }
 
-/// Returns the content of a block of a [`Run`], or the empty content if the block's `payload` is 0 bytes.
+/// Returns the content of a block of a [`Run`], or the empty content if the block's `payload` is 0 bytes. The checksum
+/// is not computed again, because a run holds only verified blocks.
 pub(super) fn verified(block: Option<&[u8]>, payload: usize, stripe: u64) -> Option<Content<'_>> {
     match payload {
         0 => Some(Content {

@@ -6,8 +6,8 @@
 //!
 //! A holder is *stalled* while it waits for its client, which it reports by calling [`BudgetHolder::poll_demand`].
 //! Under memory pressure, the holders that have stalled longest must release the buffers that they can do without
-//! ([`Demand::Shrink`]). If that is not enough, they are evicted ([`Demand::Evict`]). Holders with more than a fair
-//! share of the memory are chosen first.
+//! ([`Demand::Shrink`]). If that is not enough, they are evicted ([`Demand::Evict`]). Holders whose [`Account`] has at
+//! least its *fair share*, the average over all accounts that hold memory, are chosen first.
 //!
 //! Disk space that is reserved for a body but not yet written has a budget too. A request gets this space immediately
 //! or not at all. While little of it is left, the holders that have stalled longest are evicted.
@@ -271,9 +271,14 @@ impl Budget {
         });
     }
 
-    /// Reclaims memory from stalled holders, beginning with the longest stall. Holders are asked to shrink while less
-    /// than three quarters of the body budget is free, and are evicted while less than a quarter is free. Holders with
-    /// less than a fair share are chosen last.
+    /// Reclaims memory and reserved disk space from stalled holders, in the order of [`Budget::stalled_holders`]:
+    ///
+    /// 1. Holders are asked to shrink while less than three quarters of the body budget is free.
+    /// 2. Holders of bodies are evicted while less than a quarter of the body budget is free.
+    /// 3. Holders of disk space are evicted while more than [`Budget::space_threshold`] is reserved.
+    /// 4. Holders of input are evicted while less than a quarter of the input budget is free.
+    ///
+    /// The first two steps also make room for the requests that are waiting for memory.
     fn reclaim(&self, now: Instant) {
         let ledger = self.0.ledger.borrow();
         let waiting = ledger.waiting(Class::Small) + ledger.waiting(Class::Large);
@@ -324,8 +329,8 @@ impl Budget {
         );
     }
 
-    /// Returns the stalled holders that hold memory or disk space, in the order in which to reclaim
-    /// from them.
+    /// Returns the stalled holders that hold memory or disk space, in the order in which to reclaim from them: those
+    /// with less than a fair share come last, and within each group the longest stall comes first.
     fn stalled_holders(&self, now: Instant) -> Vec<StalledHolder> {
         let ledger = self.0.ledger.borrow();
         let share = ledger.fair_share();
@@ -421,8 +426,9 @@ impl BudgetHolder {
     }
 
     /// Returns the length of the next extent (a contiguous range on disk) for a shard of which `received` bytes have
-    /// arrived. While little space is reserved, the length is the maximum. Otherwise it is about `received`, so that
-    /// stalled clients reserve little. It is always a multiple of the size of one write or read.
+    /// arrived. While the reserved space is below a quarter of the threshold for evictions, the length is the maximum.
+    /// Otherwise it is about `received`, so that stalled clients reserve little. It is always a multiple of the size of
+    /// one write or read.
     pub fn extent_bytes(&self, received: u64) -> u64 {
         if self.budget.held(Class::Space) < self.budget.space_threshold() / 4 {
             return EXTENT_BYTES;
@@ -507,8 +513,8 @@ impl BudgetHolder {
         self.budget.serve();
         self.budget.reclaim_if_needed();
 
-        // Clients may be waiting for memory that background work already holds, so background work
-        // times out much sooner.
+        // Background work may hold memory while it waits for more, and clients may need that memory. Background work
+        // therefore times out much sooner, which makes it release what it holds.
         let timeout = if self.is_background {
             BUDGET_WAIT / 4
         } else {
@@ -576,8 +582,9 @@ impl BudgetHolder {
         waited
     }
 
-    /// Allows another [`Demand::Shrink`] as soon as the client transfers any bytes. Call this method if shrinking did
-    /// not cause work to be repeated. (A reader must read the released data again, so it shrinks only once per block.)
+    /// Allows another [`Demand::Shrink`] as soon as the client transfers any bytes, instead of only after a whole
+    /// block. Call this method if shrinking did not cause work to be repeated. (A reader does not call it, because a
+    /// reader must read the released data again.)
     pub fn may_shrink_again(&self) {
         self.shrinks_again.set(true);
     }

@@ -4,8 +4,9 @@
 //! succession, so a scan over many blobs evicts nothing and copies nothing.
 //!
 //! Short reads (small objects, and ranges such as the footer of a Parquet file) are tracked block by block. Long reads
-//! have a separate admission filter, which counts the volume read in between. Without it, a loop over more large
-//! objects than the cache holds would flush the cache.
+//! have a separate admission filter: a long read is cached only if it is repeated before other long reads have covered
+//! a fixed share of the cache's size. Without that limit, a loop over more large objects than the cache holds would
+//! flush the cache.
 //!
 //! The cache shares its memory budget with the shard index. The index cannot be evicted, so the cache shrinks when the
 //! index grows.

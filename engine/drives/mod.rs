@@ -56,7 +56,8 @@ const CACHE_RESIZE_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) const NO_FREE_SLOT: Error =
     Error::Busy("the node has opened too many drives; restart it");
 
-/// Returns the part of a file system of this size that clients leave for repair and drains, bytes.
+/// Returns the *repair headroom* of a file system of this size, in bytes: space that clients may not fill, so that
+/// repair and drains can still write shards. It comes on top of the [reserve](reserve_for), which no shard may use.
 fn repair_headroom(total_bytes: u64) -> u64 {
     (total_bytes / REPAIR_HEADROOM_DIVISOR).min(REPAIR_HEADROOM_MAX_BYTES)
 }
@@ -410,8 +411,9 @@ impl NodeDrives {
 
     /// Forgets the [`Arrivals`] whose writes have ended, and requests an inventory of their drives instead.
     ///
-    /// Call it when the metadata was replaced without applying each command, as by a Raft snapshot. The new rows may
-    /// refer to any of those shards.
+    /// Call it when the metadata was replaced without applying each command, as by a Raft snapshot. An arrival is
+    /// normally removed when the command that refers to it is applied. The new metadata may refer to any of these
+    /// shards, so their presence in the list no longer shows that they are orphans.
     pub fn leave_arrivals_to_inventory(&self) {
         for shard in self.arrivals.older_than(Duration::ZERO) {
             self.arrivals.remove(shard.drive, shard.data_id);
@@ -421,7 +423,8 @@ impl NodeDrives {
         }
     }
 
-    /// Lets the stores write summaries of their logs. Call it once no node can run version 0.3 any more.
+    /// Lets the stores write [summaries](crate::format::LogSummary) of their log segments. Call it once no node can run
+    /// version 0.3 any more.
     pub fn allow_summaries(&self) {
         self.allows_summaries.store(true, Ordering::Relaxed);
     }
@@ -450,7 +453,9 @@ impl NodeDrives {
         self.is_metadata_full.store(is_full, Ordering::Relaxed);
     }
 
-    /// Returns the most bytes of new objects that a drive can take without crowding out the metadata.
+    /// Returns the most bytes of new objects that a drive can take without crowding out the metadata. This is 0 for
+    /// every drive if the data directory is too full, and unlimited for a drive other than the data directory
+    /// otherwise.
     pub(crate) fn room_beside_metadata(&self, drive: &NodeDrive) -> u64 {
         match self.system.bytes_above_metadata_reserve() {
             0 => 0,
@@ -491,7 +496,7 @@ impl NodeDrives {
         }
     }
 
-    /// Returns the status of all drives as a pong carries it; see [`status`].
+    /// Returns the status of all drives, encoded for the reply to a peer's ping; see [`status`].
     pub(crate) fn report(&self) -> Vec<u8> {
         let mut report = Vec::new();
         for drive in self.all() {

@@ -60,8 +60,8 @@ impl Arrivals {
         }
     }
 
-    /// Forgets a shard that is now referenced, queued for reclaim, or deleted. Does nothing if the shard is still being
-    /// written.
+    /// Forgets a shard that is now referenced by the metadata, queued for deletion, or deleted. Does nothing if the
+    /// shard is still being written.
     pub fn remove(&self, drive: DriveId, data_id: DataId) {
         let mut table = self.table(data_id);
         if table

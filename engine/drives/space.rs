@@ -1,7 +1,8 @@
 //! Accounting of the free space of a file system, shared by all cores whose files grow on it.
 //!
-//! A writer claims space before it grows a file. A granted claim leaves the requested reserve free, however many files
-//! grow concurrently. The file system's own count of free bytes does not include growth in progress; the claims do.
+//! A writer *claims* space before it grows a file. A claim is granted only if it leaves the requested *reserve* free,
+//! however many files grow concurrently. The file system's own count of free bytes does not include growth in progress;
+//! the claims do.
 //!
 //! Asking a file system for its free space can hang, so the query runs on the drive's threads, and
 //! all other code uses the last result.
@@ -59,7 +60,8 @@ pub struct Disk {
     orphan_events: AtomicU64,
     /// How often a store has abandoned a segment file that was removed or replaced.
     lost_files: AtomicU64,
-    /// The number of removed logs whose records have not been copied yet.
+    /// The number of log segments whose files were removed while open, and whose records have not been copied yet. That
+    /// copying is called a *rescue*.
     rescues: AtomicU64,
     /// The number of log segments that the stores found when they opened, and how many of those they have replayed.
     logs_found: AtomicU64,
@@ -138,7 +140,8 @@ impl Disk {
             bytes,
         };
 
-        // Measure again after claiming: growth that is no longer claimed shows up in the free bytes.
+        // Measure again after claiming. Another writer may have grown its file and released its claim since the first
+        // measurement. Its bytes are then neither in `already_claimed` nor in that measurement.
         (self.measure().await >= needed_bytes(already_claimed)).then_some(claim)
     }
 
@@ -325,7 +328,7 @@ impl Disk {
         self.lost_files.load(Ordering::Acquire)
     }
 
-    /// Records that a restart would lose the records of a removed log. This lasts until [`Disk::end_rescue`] is called.
+    /// Records that a restart would lose the records of a removed log segment, until [`Disk::end_rescue`] is called.
     pub(crate) fn begin_rescue(&self) {
         self.rescues.fetch_add(1, Ordering::AcqRel);
     }
@@ -334,7 +337,7 @@ impl Disk {
         self.rescues.fetch_sub(1, Ordering::AcqRel);
     }
 
-    /// Whether some records exist only in a log that has been removed but is still open.
+    /// Whether some records exist only in a log segment whose file has been removed but is still open.
     pub fn is_rescuing(&self) -> bool {
         self.rescues.load(Ordering::Acquire) > 0
     }

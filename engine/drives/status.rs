@@ -1,4 +1,5 @@
-//! The status that a node reports to its peers for each of its drives, and its encoding in a pong.
+//! The status that a node reports to its peers for each of its drives, and its encoding in a pong (the reply to a
+//! ping). A drive's *room* is the number of bytes of new shards that fit on it.
 //!
 //! A report is a list of three-byte entries: a drive's number (little-endian), and a value. The first entry of a drive
 //! holds its flags, the second its room for clients, and the third its room for repair. An entry is omitted if the room

@@ -1,4 +1,4 @@
-//! Suspends the orphan sweep of a drive whose inventory suggests a mistake. Does no I/O.
+//! Suspends the *sweep* (the deletion of orphans) of a drive whose inventory suggests a mistake. Does no I/O.
 //!
 //! Lost files leave a drive with missing shards. Abandoned writes leave it with *unnamed* shards, to which the metadata
 //! does not refer. A similar number of both suggests that the drive and the metadata do not belong together, and that

@@ -43,7 +43,7 @@ impl Position {
     }
 }
 
-/// The striping of one blob.
+/// How the blocks of one blob are distributed over its shards and stripes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
     /// The numbers of data and parity shards.

@@ -35,7 +35,7 @@ pub struct Publish {
     pub segment: u32,
     /// Offset of its first block, bytes; a multiple of 4096.
     pub offset: u64,
-    /// Framed length, bytes.
+    /// The length of the extent's [framed](crate::frame) blocks, bytes.
     pub length: u32,
 }
 
@@ -53,7 +53,7 @@ pub fn encode_tombstones(tombstones: &[Tombstone]) -> Vec<u8> {
 /// Reads the body of a delete record.
 ///
 /// # Errors
-/// [`Corrupt::Field`] if it is not a whole number of tombstones.
+/// Returns [`Corrupt::Field`] if the body is not a whole number of tombstones.
 pub fn decode_tombstones(body: &[u8]) -> Result<impl Iterator<Item = Tombstone>, Corrupt> {
     let (chunks, []) = body.as_chunks::<TOMBSTONE_BYTES>() else {
         return Err(Corrupt::Field("tombstones"));
@@ -88,7 +88,7 @@ impl Publish {
     /// Reads the body of a publish record.
     ///
     /// # Errors
-    /// [`Corrupt::Short`].
+    /// Returns [`Corrupt::Short`] if the body is truncated.
     pub fn decode(body: &[u8]) -> Result<Publish, Corrupt> {
         if body.len() < PUBLISH_BYTES {
             return Err(Corrupt::Short);

@@ -1,4 +1,4 @@
-//! The footer of a sealed log segment. It summarises the segment's records, so that they need not be read at start.
+//! The footer of a sealed log segment. It lists the segment's records, so that startup need not read them.
 //!
 //! The trailer is the last page of the file; the entries are a run of pages before it:
 //!
@@ -91,8 +91,8 @@ pub struct FooterTrailer {
     pub offset: u64,
     /// CRC-32C of the entries.
     pub entries_crc: u32,
-    /// The number of the last batch, if a clean shutdown has sealed the segment, so that the next start may continue
-    /// it; else 0. Version 0.3 ignores it, and leaves the segment sealed.
+    /// The number of the last batch, if a clean shutdown has sealed the segment, and 0 otherwise. With this number, the
+    /// next startup can continue to append to the segment. Version 0.3 ignores it, and leaves the segment sealed.
     pub last_batch: u32,
 }
 
@@ -125,13 +125,14 @@ impl FooterTrailer {
     /// Reads the trailer of the segment with the given salt and length.
     ///
     /// # Errors
-    /// [`Corrupt::Magic`] if there is no trailer for this use of the file; other errors if the trailer is invalid.
+    /// Returns [`Corrupt::Magic`] if there is no trailer with this salt, and another error if the trailer is invalid.
     pub fn decode(bytes: &[u8], salt: Salt, segment_bytes: u64) -> Result<FooterTrailer> {
         let mut trailer = [0; TRAILER_BYTES];
         trailer.copy_from_slice(bytes.get(..TRAILER_BYTES).ok_or(Corrupt::Short)?);
         if trailer[..4] != MAGIC || Self::unverified_salt(&trailer) != Some(salt) {
             return Err(Corrupt::Magic.into());
         }
+
         let stored_crc = u32_at(&trailer, 8);
         trailer[8..12].fill(0);
         if stored_crc != crc32c(&trailer) {
@@ -140,6 +141,7 @@ impl FooterTrailer {
         if trailer[4] != VERSION {
             return Err(Error::Unsupported("an unknown footer version"));
         }
+
         let entries = u32_at(&trailer, 20);
         let offset = u64_at(&trailer, 24);
         let end = offset.saturating_add(u64::from(entries) * ENTRY_BYTES as u64);
@@ -149,6 +151,7 @@ impl FooterTrailer {
         {
             return Err(Corrupt::Field("footer offset").into());
         }
+
         Ok(FooterTrailer {
             salt,
             entries,
@@ -173,6 +176,7 @@ pub fn encode_entries(entries: &[SegmentEntry]) -> Vec<u8> {
                 (extent.offset / UNIT_BYTES) as u32,
             ),
         };
+
         out.extend_from_slice(&entry.data_id.0);
         out.extend_from_slice(&[kind, entry.shard]);
         out.extend_from_slice(&entry.extent.to_le_bytes());
@@ -187,7 +191,7 @@ pub fn encode_entries(entries: &[SegmentEntry]) -> Vec<u8> {
 /// Decodes the output of [`encode_entries`]. `bytes` must have no padding.
 ///
 /// # Errors
-/// [`Error::Corrupt`] for a partial entry, [`Error::Unsupported`] for an unknown kind.
+/// Returns [`Error::Corrupt`] for a partial entry, and [`Error::Unsupported`] for an unknown kind.
 pub fn decode_entries(bytes: &[u8]) -> Result<Vec<SegmentEntry>> {
     let (entries, []) = bytes.as_chunks() else {
         return Err(Corrupt::Short.into());
@@ -199,6 +203,7 @@ fn decode_entry(bytes: &[u8; ENTRY_BYTES]) -> Result<SegmentEntry> {
     let length = u32_at(bytes, 28);
     let a = u32_at(bytes, 32);
     let b = u32_at(bytes, 36);
+
     let kind = match bytes[16] {
         1 => EntryKind::Blob { length },
         2 => EntryKind::Tombstone {
@@ -212,6 +217,7 @@ fn decode_entry(bytes: &[u8; ENTRY_BYTES]) -> Result<SegmentEntry> {
         }),
         _ => return Err(Error::Unsupported("an unknown kind of footer entry")),
     };
+
     Ok(SegmentEntry {
         data_id: DataId(id_at(bytes, 0)),
         shard: bytes[17],

@@ -39,12 +39,12 @@ pub enum RecordKind {
     Publish,
 }
 
-/// The salt of a record's checksum.
+/// The identity of one use of a segment file. It is included in the checksum of each record's header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Salt {
     /// Segment id.
     pub segment: u32,
-    /// Tells the uses of a file apart. It is random, so that no client can guess it.
+    /// Distinguishes the successive uses of a recycled file. It is random, so that no client can guess it.
     pub reuse_nonce: u32,
 }
 
@@ -109,6 +109,7 @@ impl RecordHeader {
     pub fn encode_without_batch(&self, out: &mut [u8]) {
         let out = &mut out[..HEADER_BYTES];
         out.fill(0);
+
         out[..4].copy_from_slice(&MAGIC);
         out[4] = VERSION;
         out[5] = match self.kind {
@@ -119,6 +120,7 @@ impl RecordHeader {
         let flags = if self.blob.last { FLAG_LAST } else { 0 };
         out[6..8].copy_from_slice(&flags.to_le_bytes());
         out[12..16].copy_from_slice(&self.body_crc.to_le_bytes());
+
         out[16..32].copy_from_slice(&self.blob.data_id.0);
         out[32..36].copy_from_slice(&[self.blob.shard, self.blob.k, self.blob.m, self.blob.codec]);
         out[36..38].copy_from_slice(&self.blob.partition.to_le_bytes());
@@ -140,8 +142,8 @@ impl RecordHeader {
     /// Reads a header and checks all that can be checked without the body.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] if the bytes are not a header of this segment; [`Error::Unsupported`] for a header of a
-    /// later version.
+    /// Returns [`Error::Corrupt`] if the bytes are not a header of this segment, and [`Error::Unsupported`] for a
+    /// header of a later version.
     pub fn decode(bytes: &[u8], salt: Salt) -> Result<RecordHeader> {
         let bytes = bytes.get(..HEADER_BYTES).ok_or(Corrupt::Short)?;
         if bytes[..4] != MAGIC {
@@ -150,6 +152,7 @@ impl RecordHeader {
         if u32_at(bytes, 8) != salted_crc(bytes, salt) {
             return Err(Corrupt::Header.into());
         }
+
         if bytes[4] != VERSION {
             return Err(Error::Unsupported("an unknown record version"));
         }
@@ -159,6 +162,7 @@ impl RecordHeader {
             3 => RecordKind::Publish,
             _ => return Err(Error::Unsupported("an unknown record kind")),
         };
+
         let flags = u16_at(bytes, 6);
         if flags & FLAG_ENCRYPTED != 0 {
             return Err(Error::Unsupported("encryption"));
@@ -166,6 +170,7 @@ impl RecordHeader {
         if flags & !FLAGS_KNOWN != 0 {
             return Err(Error::Unsupported("an unknown record flag"));
         }
+
         let header = RecordHeader {
             kind,
             blob: BlobHeader {
@@ -186,6 +191,7 @@ impl RecordHeader {
             batch: u32_at(bytes, 64),
             batch_bytes: u32_at(bytes, 68),
         };
+
         if header.body_bytes as usize > MAX_RECORD_BODY_BYTES {
             return Err(Corrupt::Field("body length").into());
         }
@@ -200,7 +206,7 @@ impl RecordHeader {
     /// Checks the body that follows the header.
     ///
     /// # Errors
-    /// [`Corrupt::Short`] or [`Corrupt::Body`].
+    /// Returns [`Corrupt::Short`] if the body is truncated, and [`Corrupt::Body`] if its checksum does not match.
     pub fn check_body<'a>(&self, after_header: &'a [u8]) -> Result<&'a [u8], Corrupt> {
         let body = after_header
             .get(..self.body_bytes as usize)

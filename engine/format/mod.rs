@@ -35,12 +35,12 @@ pub const PAGE_BYTES: usize = 4096;
 /// Unit of offsets inside a segment, bytes.
 pub const UNIT_BYTES: u64 = 8;
 
-/// The type of a segment.
+/// Whether a segment is a log segment or an extent segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Class {
-    /// Records of small shards, deletes and publishes.
+    /// Holds small shards, delete records and publish records.
     Log,
-    /// Extents of large blobs.
+    /// Holds the extents of large shards.
     Extent,
 }
 

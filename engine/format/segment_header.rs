@@ -19,11 +19,11 @@ const VERSION: u8 = 1;
 /// The description of a log segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentHeader {
-    /// The segment's id, also in the file's name. This core never reuses it.
+    /// The segment's id, which is also in the file's name. A store never reuses an id.
     pub segment: u32,
     /// Random number for each use of the file. It is part of the salt of its records' checksums.
     pub reuse_nonce: u32,
-    /// The core that owns the segment.
+    /// The number of the store that owns the segment, as in the name of its directory `core-NN`.
     pub core: u32,
     /// Length of the file, bytes.
     pub length: u64,
@@ -63,13 +63,14 @@ impl SegmentHeader {
     /// Reads a header.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] or, for a later version, [`Error::Unsupported`].
+    /// Returns [`Error::Corrupt`] if the header is invalid, and [`Error::Unsupported`] if a later version wrote it.
     pub fn decode(bytes: &[u8]) -> Result<SegmentHeader> {
         let mut header = [0; SEGMENT_HEADER_BYTES];
         header.copy_from_slice(bytes.get(..SEGMENT_HEADER_BYTES).ok_or(Corrupt::Short)?);
         if header[..4] != MAGIC {
             return Err(Corrupt::Magic.into());
         }
+
         let stored_crc = u32_at(&header, 8);
         header[8..12].fill(0);
         if stored_crc != crc32c(&header) {
@@ -78,6 +79,7 @@ impl SegmentHeader {
         if header[4] != VERSION {
             return Err(Error::Unsupported("an unknown segment version"));
         }
+
         Ok(SegmentHeader {
             segment: u32_at(&header, 12),
             reuse_nonce: u32_at(&header, 16),

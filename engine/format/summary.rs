@@ -1,12 +1,12 @@
-//! A summary: a file with copies of the footers of many log segments, so that a start reads them without a seek for
+//! A summary: a file with copies of the footers of many log segments, so that startup can read them without a seek for
 //! each.
 //!
 //! ```text
 //! head: 0 magic "HMSY"  4 version u8  5 zeros  8 CRC u32  12 core u32  16 length u64  24 zeros to 32
 //! log:  0 segment u32  4 reuse nonce u32  8 inode u64  16 segment length u64  24 end of the batches u64  32 entries u32  36 zeros to 40
 //! ```
-//! Each log is followed by its entries, as in its footer. The CRC covers the bytes from 12 to the length. Zeros fill
-//! the last page.
+//! The head is followed by one `log` structure for each log segment, and each of those by the entries of the segment's
+//! footer. The CRC covers the bytes from 12 to the length. Zeros fill the last page.
 
 use super::{
     ENTRY_BYTES, PAGE_BYTES, Salt, SegmentEntry, decode_entries, encode_entries, u32_at, u64_at,
@@ -20,7 +20,7 @@ const HEAD_BYTES: usize = 32;
 const CHECKED_FROM: usize = 12;
 const LOG_BYTES: usize = 40;
 
-/// What a start needs to know of a sealed log segment.
+/// What startup needs to know about a sealed log segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogSummary {
     /// The segment's id and reuse nonce.
@@ -36,13 +36,13 @@ pub struct LogSummary {
 }
 
 impl LogSummary {
-    /// Returns the length in a summary, bytes.
+    /// Returns the bytes that this log segment takes in a summary.
     pub fn encoded_bytes(&self) -> u64 {
         (LOG_BYTES + self.entries.len() * ENTRY_BYTES) as u64
     }
 }
 
-/// Encodes a summary of logs of the store `core`, without padding.
+/// Encodes a summary of log segments of the store with the number `core`, without padding.
 pub fn encode_summary(core: u32, logs: &[LogSummary]) -> Vec<u8> {
     let length = HEAD_BYTES as u64 + logs.iter().map(LogSummary::encoded_bytes).sum::<u64>();
     let mut out = Vec::with_capacity(length as usize);
@@ -51,6 +51,7 @@ pub fn encode_summary(core: u32, logs: &[LogSummary]) -> Vec<u8> {
     out[4] = VERSION;
     out[12..16].copy_from_slice(&core.to_le_bytes());
     out[16..24].copy_from_slice(&length.to_le_bytes());
+
     for log in logs {
         out.extend_from_slice(&log.salt.segment.to_le_bytes());
         out.extend_from_slice(&log.salt.reuse_nonce.to_le_bytes());
@@ -61,6 +62,7 @@ pub fn encode_summary(core: u32, logs: &[LogSummary]) -> Vec<u8> {
         out.extend_from_slice(&[0; 4]);
         out.extend_from_slice(&encode_entries(&log.entries));
     }
+
     let crc = crc32c(&out[CHECKED_FROM..]);
     out[8..12].copy_from_slice(&crc.to_le_bytes());
     out
@@ -69,7 +71,8 @@ pub fn encode_summary(core: u32, logs: &[LogSummary]) -> Vec<u8> {
 /// Decodes a summary of the store `core`. `bytes` may have padding.
 ///
 /// # Errors
-/// [`Error::Corrupt`] or, for a later version, [`Error::Unsupported`].
+/// Returns [`Error::Corrupt`] if the summary is invalid or belongs to another store, and [`Error::Unsupported`] if a
+/// later version wrote it.
 pub fn decode_summary(core: u32, bytes: &[u8]) -> Result<Vec<LogSummary>> {
     let head = bytes.get(..HEAD_BYTES).ok_or(Corrupt::Short)?;
     if head[..4] != MAGIC {
@@ -78,6 +81,7 @@ pub fn decode_summary(core: u32, bytes: &[u8]) -> Result<Vec<LogSummary>> {
     if head[4] != VERSION {
         return Err(Error::Unsupported("an unknown summary version"));
     }
+
     let length = usize::try_from(u64_at(head, 16)).unwrap_or(usize::MAX);
     let mut rest = bytes.get(HEAD_BYTES..length).ok_or(Corrupt::Short)?;
     if crc32c(&bytes[CHECKED_FROM..length]) != u32_at(head, 8) {
@@ -86,6 +90,7 @@ pub fn decode_summary(core: u32, bytes: &[u8]) -> Result<Vec<LogSummary>> {
     if u32_at(head, 12) != core {
         return Err(Corrupt::Field("store number").into());
     }
+
     let mut logs = Vec::new();
     while !rest.is_empty() {
         let (log, after) = decode_log(rest)?;
@@ -95,7 +100,7 @@ pub fn decode_summary(core: u32, bytes: &[u8]) -> Result<Vec<LogSummary>> {
     Ok(logs)
 }
 
-/// Returns the log at the start of `bytes`, and the bytes after it.
+/// Returns the log segment that is described at the start of `bytes`, and the bytes after it.
 fn decode_log(bytes: &[u8]) -> Result<(LogSummary, &[u8])> {
     let (head, rest) = bytes.split_at_checked(LOG_BYTES).ok_or(Corrupt::Short)?;
     let entry_bytes = (u32_at(head, 32) as usize).saturating_mul(ENTRY_BYTES);

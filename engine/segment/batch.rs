@@ -155,7 +155,7 @@ impl Batch {
             batch: 0,
             batch_bytes: 0,
         };
-        // The checksum needs the salt, so `finish` adds it once the segment is known.
+        // The header's checksum covers the segment's salt, so `finish` adds it once the segment is known.
         header.encode_without_batch(&mut self.buf[start..]);
 
         self.buf.pad_to(crate::format::UNIT_BYTES as usize);

@@ -1,16 +1,17 @@
 //! Compacts one log segment. [`super::reclaim`] chooses the segment, and retires it afterwards.
 //!
 //! Compaction appends a segment's live records to the log through ordinary group commits. The segment is reused only
-//! when all copies are durable and its last reader has finished. Until then the segment is *shadowed*: it holds older
-//! copies of records, so new tombstones must cover it ([`super::log_usage`]). If a needed record cannot be read, the
-//! segment is kept and compacted again later ([`super::damaged`]).
+//! when all copies are durable and its last reader has finished. Until then the segment is *shadowed*: it still holds
+//! the originals of records that have been copied. If such a blob is deleted, its tombstone must outlive this segment
+//! too, or the next startup would find the original again ([`super::log_usage`]). If a needed record cannot be read,
+//! the segment is kept and compacted again later ([`super::damaged`]).
 //!
 //! Invariants of [`Compactor`]:
-//! - Records are copied only from a log that is being compacted or is damaged, never from a log that is still being
-//!   written.
+//! - Records are copied only from a log segment that is being compacted or is damaged, never from one that is still
+//!   being written.
 //! - There is no `await` between checking that a record is live and queueing its copy. A copy therefore never follows
 //!   its blob's tombstone.
-//! - A log becomes dead only when none of its bytes is needed.
+//! - A log segment becomes dead only when none of its bytes is needed.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -52,7 +53,8 @@ impl Compactor {
         }
     }
 
-    /// Compacts a log segment. After an error, the segment returns to its previous stage.
+    /// Compacts a log segment, which is dead afterwards. If a needed record is damaged, the segment is kept as damaged,
+    /// and the result is still `Ok`. After an error, the segment returns to its previous stage.
     pub(super) async fn compact(&self, id: u32) -> Result<()> {
         let Some(&LogSegment {
             stage,
@@ -117,7 +119,8 @@ impl Compactor {
         state.logs.set_stage(id, Stage::Damaged);
         let attempts = state.damaged.note_damage(id, io::now());
 
-        // Request an inventory. It verifies the shards for which `Store::mark` returns false.
+        // Request an inventory, so that repair learns of the damaged shards. From now on, `Store::mark` returns false
+        // for the shards that remain in this segment, which makes the inventory verify them.
         if attempts == 1 {
             self.shared.config.disk.note_orphans();
         }
@@ -254,6 +257,8 @@ impl Compactor {
             return Ok(());
         }
 
+        // The segment stays, perhaps for a long time. An intact footer lists all of its blobs, so the tombstones of
+        // other blobs need not outlive it.
         if loaded.from_footer {
             logs.limit_shadow(
                 id,
@@ -345,11 +350,12 @@ impl Compactor {
         Ok(())
     }
 
-    /// Copies the small shards that remain in a segment although their blocks verify, and waits until the copies are
+    /// Copies the small shards that are still in a segment and whose blocks are intact, and waits until the copies are
     /// durable.
     ///
-    /// Only the record header of such a shard is damaged. Reads never look at that header, so repair would never
-    /// replace the shard. The new headers have only the fields that recovery uses.
+    /// The ordinary copy has failed for such a shard because its record header is damaged. Reads never look at that
+    /// header, so they would not report the shard, and repair would never replace it. The new headers have only the
+    /// fields that recovery uses.
     async fn copy_without_headers(
         &self,
         file: &File,
@@ -499,7 +505,8 @@ impl Compactor {
             return Ok(Vec::new());
         }
 
-        // Acquire all room in the queue. This waits until every earlier record is durable, and therefore in the index.
+        // Acquire all room in the queue, which waits until every earlier record is durable and therefore in the index.
+        // Only then can `must_copy` see every blob that was stored again.
         let mut room = Some(self.shared.queue.room.acquire(MAX_QUEUED_BYTES).await);
         let tombstones: Vec<Tombstone> = tombstones
             .iter()

@@ -50,7 +50,7 @@ pub struct Config {
     pub reserve_bytes: Option<u64>,
     /// Whether freed space is reclaimed in the background (tests reclaim explicitly).
     pub background: bool,
-    /// Whether the store may write summaries of its logs. It always reads them.
+    /// Whether the store may write summaries of its log segments. It always reads them.
     pub allows_summaries: Arc<AtomicBool>,
 }
 

@@ -12,8 +12,8 @@
 //! | a tombstone, and the footer  | it is read up to [`MAX_ATTEMPTS`] times         | it can be read, or is abandoned     |
 //! | a part that startup skipped  | an inventory looks for missing shards           | no shard of the drive is missing    |
 //!
-//! The next startup could not load an abandoned tombstone either. It therefore finds the deleted shard again, and
-//! deletes it as an orphan.
+//! A tombstone is *abandoned* when compaction stops trying to read it. The next startup could not have loaded that
+//! tombstone either. That startup finds the deleted shard again, and deletes it as an orphan.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,7 +29,8 @@ pub(super) const MAX_ATTEMPTS: u32 = 10;
 /// The damaged log segments of a store, except those that belong to another store.
 #[derive(Default)]
 pub(super) struct DamagedLogs {
-    /// The segments that may hold needed records which are not in the index. They are not compacted.
+    /// The *withheld* segments, which startup could not load completely. They may hold needed records that are not in
+    /// the index, so they are not compacted.
     withheld: BTreeSet<u32>,
     /// The segments whose needed records are all known.
     retries: BTreeMap<u32, Retry>,

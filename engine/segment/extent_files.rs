@@ -107,8 +107,8 @@ impl ExtentFiles {
 
         self.allocate_range(&file, file_bytes, step).await?;
         // Sync the new length before any of the space is reserved. A publish record may become durable before the bytes
-        // of its extent, but must never point beyond its file. The sync goes through the shared rounds, because a
-        // failure may also lose other writers' bytes in this file.
+        // of its extent, but must never point beyond its file. The sync goes through `ExtentSyncs`, because a failure
+        // may also lose other writers' bytes in this file, and those writers must learn of it.
         let synced = match self.syncs.start_sync(id).await {
             Ok(round) => round.get().await,
             Err(error) => Err(error),
@@ -165,7 +165,9 @@ impl ExtentFiles {
         Ok(file)
     }
 
-    /// Returns free extent space to the file system. The result is whether there was any such space.
+    /// Returns free extent space to the file system, by punching holes or by truncating files. Unless `low_space` is
+    /// set, some free space stays allocated for reuse. The result is whether any range was truncated or marked as
+    /// sparse, which includes a range whose hole could not be punched.
     pub(super) async fn punch_free_extents(&self, low_space: bool) -> Result<bool> {
         let keep_bytes = if low_space {
             0

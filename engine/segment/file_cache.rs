@@ -1,8 +1,8 @@
 //! One core's access to the segment files of a drive, including those of other cores.
 //!
-//! Files stay open in the drive's [`OpenFiles`]. An open file outlives its name, which keeps its space allocated and
-//! hides its loss from the scrub. The owner of a segment therefore drops the handle when it retires the segment. The
-//! owner also looks for files that have disappeared in any other way ([`super::vanished`]).
+//! Files stay open in the drive's [`OpenFiles`]. A file that is deleted while it is open keeps its disk space and can
+//! still be read, so even the scrub would not notice the loss. The owner of a segment therefore drops the handle when
+//! it retires the segment. The owner also looks for files that have disappeared in any other way ([`super::vanished`]).
 
 use std::cell::Cell;
 use std::path::PathBuf;

@@ -1,10 +1,10 @@
-//! Finds the salt and the length of a log segment, without which none of its records can be verified.
+//! Finds the [`Salt`] and the length of a log segment, without which none of its records can be verified.
 //!
 //! Both ends of the file hold the salt and the length, and either end is enough. The first page has the header. The
 //! last page has a copy of the header, until the footer's trailer takes its place.
 //!
-//! The salt is never computed from a record's checksum, because the old records of a reused file would verify with the
-//! result.
+//! The salt could also be computed from a record's checksum, but this module never does so. In a reused file, that
+//! record might be left over from an earlier use, and all other old records would then verify with the result.
 
 use super::read_range::read;
 use crate::error::{Corrupt, Error, Result};
@@ -14,7 +14,7 @@ use crate::io::{self, File};
 /// The smallest log segment has room for the header, one batch and the last page.
 const MIN_LOG_BYTES: u64 = 3 * PAGE_BYTES as u64;
 
-/// The cause that is reported for a file with the intact header of another core or segment.
+/// The cause that is reported for a file with the intact header of another store or segment.
 pub(super) const MISPLACED: Corrupt = Corrupt::Field("segment id");
 
 /// The parameters that are needed to read a log segment.

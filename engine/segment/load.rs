@@ -50,8 +50,9 @@ impl LoadedSegment {
 /// Loads a segment's entries from its footer or, failing that, by scanning its batches.
 pub(super) async fn load_batches(file: &File, salt: Salt, length: u64) -> Result<LoadedSegment> {
     let trailer = load_trailer(file, salt, length).await;
-    // Startup continues a log that a clean shutdown has sealed, and writes new batches over its footer. The drive may
-    // have lost the write that removed the trailer.
+    // A trailer with a batch number was written by a clean shutdown. The following startup may have removed that
+    // trailer and written new batches over the footer. If the drive has lost the removal, the trailer is out of date,
+    // and there may be batches beyond the offset that it gives.
     let may_be_continued = trailer.as_ref().is_ok_and(|trailer| trailer.last_batch > 0);
 
     // Return the entries of an intact footer. For a corrupt footer, keep the cause, and the end of the batches if the
@@ -76,7 +77,8 @@ pub(super) async fn load_batches(file: &File, salt: Salt, length: u64) -> Result
         Err(error) => return Err(error),
     };
 
-    // Scan only up to the footer. Any records beyond its start are the rest of a batch that was discarded.
+    // If the trailer can be trusted, scan only up to the footer. Any records beyond its start are the rest of a batch
+    // that was discarded.
     let end = match footer {
         Some((_, Some(tail))) if !may_be_continued => tail,
         _ => length,
@@ -84,8 +86,9 @@ pub(super) async fn load_batches(file: &File, salt: Salt, length: u64) -> Result
     let mut loaded = scan(file, salt, end).await?;
 
     if let Some((cause, tail)) = footer {
-        // The batches are durable before their footer is started, and the footer is synced only once, after its last
-        // write. So a bad footer after complete batches is torn, which is not damage.
+        // The footer is written only after all batches are durable, and is synced only once, at its end. A crash during
+        // sealing can therefore leave a footer with a bad checksum after complete batches. Such a footer is *torn*,
+        // which is not damage.
         let complete = loaded.bad.is_empty() && tail.is_none_or(|tail| tail <= loaded.tail);
         loaded.footer_torn = complete && matches!(cause, Corrupt::Header | Corrupt::Body);
         crate::reach!("footer-torn", loaded.footer_torn);

@@ -5,7 +5,7 @@ use crate::format::Class;
 /// The location of one extent of a shard (a small blob has one extent). Any core of the node may read it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Location {
-    /// Class of the segment.
+    /// Whether the bytes are in a log segment or in an extent segment.
     pub class: Class,
     /// Id of the segment. Ids are never reused, so a file handle that is cached under an id stays valid.
     pub segment: u32,

@@ -7,16 +7,16 @@
 //! Invariants:
 //! - A record enters the index, and its caller learns of success, only after its batch is durable.
 //! - A batch that has been synced is never written again, and nothing is appended to an abandoned segment.
-//! - Each new active segment has a higher id than the previous one, because startup replays logs in the order of
-//!   their ids.
+//! - Each new active segment has a higher id than the previous one, because startup replays log segments in the order
+//!   of their ids.
 //! - The in-memory state agrees with the writer about which segment is active and where its batches end.
 //!
 //! # Clean shutdown
 //!
-//! Startup must read a log without a footer to its end, because a damaged batch may hide later ones. To avoid that
-//! scan, a clean shutdown seals the active log, and turns the prepared log into a free file. The next startup loads
-//! the footer and verifies the batches before it. Only then does it remove the footer's trailer and continue the
-//! log.
+//! Startup must read a log segment without a footer to its end, because a damaged batch may hide later ones. To avoid
+//! that scan, a clean shutdown seals the active segment, and turns the prepared segment into a free file. The next
+//! startup loads the footer and verifies the batches before it. Only then does it remove the footer's trailer and
+//! continue to append to the segment.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -154,7 +154,8 @@ impl LogWriter {
     pub(super) async fn run(self: Rc<Self>, mut active: Option<ActiveSegment>) {
         let shared = &self.shared;
         loop {
-            // Stop appending to a log whose file has vanished, so that the reclaimer can rescue its records.
+            // Stop appending to a segment whose file was removed or replaced, so that the reclaimer can copy its
+            // records to a new segment.
             if let Some(left) = active.take_if(|active| self.watch.has_vanished(active.id)) {
                 shared.state_mut().logs.set_stage(left.id, Stage::Unsealed);
                 shared.reclaim.notify();
@@ -383,7 +384,7 @@ impl LogWriter {
         shared.reclaim.notify();
     }
 
-    /// Seals the active log at shutdown, in such a way that the next startup may continue it.
+    /// Seals the active segment at shutdown, in such a way that the next startup may continue it.
     async fn close_log(&self, active: &ActiveSegment) {
         if let Err(error) = write_footer(active, active.batch).await {
             tracing::warn!(
@@ -395,7 +396,7 @@ impl LogWriter {
         }
     }
 
-    /// Continues the log that a clean shutdown has sealed. Returns `None` if its trailer cannot be replaced.
+    /// Continues the log segment that a clean shutdown has sealed. Returns `None` if its trailer cannot be replaced.
     ///
     /// The trailer must be durably gone before the next batch is written. Otherwise a later startup would load the old
     /// footer and miss that batch.
@@ -420,7 +421,7 @@ impl LogWriter {
         Some(log)
     }
 
-    /// Makes a log that recovery has loaded the active log.
+    /// Makes a log segment that recovery has loaded the active segment.
     pub(super) fn continue_log(&self, log: &ActiveSegment) {
         crate::reach!("log-continued-at-open");
         self.shared

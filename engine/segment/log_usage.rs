@@ -3,16 +3,18 @@
 //! A segment is compacted when less than half of it is live. Live records are the blobs and publish records that the
 //! index points to, and the tombstones that are still needed.
 //!
-//! **A tombstone is needed while any other log segment that may hold a record of the deleted blob is in use.** The
-//! tombstone stores the range of such segments. Usually the range is only the segment of the deleted record.
+//! **A tombstone is needed while any other log segment that may hold a record of the deleted blob is in use.** Without
+//! the tombstone, the next startup would replay that record and find the blob again. The tombstone stores the range of
+//! such segments. Usually the range is only the segment of the deleted record.
 //!
 //! A segment is *shadowed* if it holds older copies of records, because it is being compacted or was being compacted
 //! when the process exited. Shadowed segments extend the range of every new tombstone. A damaged segment may remain for
 //! a long time, so it extends only the ranges of the blobs that its footer lists.
 //!
 //! The totals and the order of compaction are updated with each change, so that no operation visits all segments. To
-//! make this possible, a needed tombstone is filed under one segment of its range, which is called its *witness*. The
-//! tombstone is examined again only when its witness is removed.
+//! make this possible, a needed tombstone is filed under one existing segment of its range. That segment proves that
+//! the tombstone is needed, and is called its *witness*. The tombstone is examined again only when its witness is
+//! removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +29,7 @@ pub(super) enum Stage {
     Sealing,
     /// Full, with a footer.
     Sealed,
-    /// Abandoned after a failed write. Recovery scans it.
+    /// Has no footer, and is no longer appended to, because a write failed or the file has vanished. Recovery scans it.
     Unsealed,
     /// Damaged. [`super::damaged`] decides when it is compacted. Its file is never reused.
     Damaged,

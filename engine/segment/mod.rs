@@ -1,4 +1,5 @@
-//! One core's on-disk shard store: segment files, and an in-memory index of their contents.
+//! A *store*: one directory of segment files on a drive, and an in-memory index of their contents. A drive has several
+//! stores, and each store is used by one core.
 //!
 //! A blob is the bytes of one PUT or one part. Small shards, deletes and publish records are appended to *log
 //! segments* by group commit. Large shards are written to *extents*, contiguous ranges of *extent segments*; a
@@ -13,7 +14,7 @@
 //!
 //! # Files
 //!
-//! The files in a core's directory are named by segment ids, which this core never reuses.
+//! The files in a store's directory are named by segment ids, which the store never reuses.
 //!
 //! | file                     | contents                                                              |
 //! |--------------------------|-----------------------------------------------------------------------|
@@ -28,11 +29,23 @@
 //!
 //! # Terms
 //!
+//! - *The log* is the sequence of a store's log segments, and is unrelated to the Raft log. In names and in tables, "a
+//!   log" is short for one log segment.
+//! - A store's directory is called `core-NN`, so `core` in a name is the store's number on its drive. Any core may own
+//!   the store.
+//! - *Framed* bytes are a shard's blocks as they are stored, each with its checksum ([`crate::frame`]).
+//! - A *batch* is the records of one group commit.
+//! - The *salt* of a log segment is its id and its *reuse nonce*, a random number for each use of the file. The
+//!   checksum of each record's header covers the salt.
 //! - A *tombstone* is the entry in a delete record that deletes one blob.
 //! - A *footer* lists the entries of a full log segment, so that startup need not scan its batches. The footer ends
 //!   with a *trailer* in the last page. A log segment with a footer is *sealed*. An extent segment is called sealed if
 //!   it accepts no more extents.
-//! - A log segment is *retired* when its file is removed or becomes a free file.
+//! - A record is *live* while it is needed, and *dead* afterwards. A log segment is dead once compaction has left
+//!   nothing live in it. It is then *retired*: its file is removed, or becomes a free file.
+//! - A segment has *vanished* if its file was removed, replaced or overwritten while the store was open. A *rescue*
+//!   copies the records of a vanished log segment to the end of the log (`vanished.rs`).
+//! - Space is *withheld* from reuse if damage may have hidden records that refer to it.
 //! - An *orphan* is a stored blob that no metadata references. An *inventory* compares a drive with the metadata, to
 //!   find orphans and missing shards.
 //!

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use crate::format::Class;
 
-/// The role of a file in a core's directory.
+/// The role of a file in a store's directory, which the prefix of its name shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Role {
     Log,
@@ -20,7 +20,7 @@ const PREFIXES: [(Role, &str); 4] = [
     (Role::New, "new-"),
 ];
 
-/// Returns the directory of a core's segments.
+/// Returns the directory of the store with the number `core`.
 pub fn core_dir(data_dir: &Path, core: usize) -> PathBuf {
     data_dir.join(format!("core-{core:02}"))
 }
@@ -56,7 +56,7 @@ fn parse_id(digits: &str) -> Option<u32> {
     u32::from_str_radix(digits, 16).ok()
 }
 
-/// The ids of the first and last log in a summary. They form the summary's file name.
+/// The ids of the first and last log segment in a summary. They form the summary's file name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Span {
     pub(super) first: u32,

@@ -1,5 +1,5 @@
-//! Recovers a core's directory at startup: lists the segment files, replays the log, and picks the segment to append
-//! to.
+//! Recovers a store's directory at startup: lists the segment files, replays the log, and picks the segment to append
+//! to. [`crate::segment`] defines the terms.
 //!
 //! |     | found                                                | cause                                                 | action                                          |
 //! |-----|------------------------------------------------------|-------------------------------------------------------|-------------------------------------------------|
@@ -39,7 +39,8 @@
 //! startup may be able to read it. After any damage, the free space of S19 is therefore *withheld* from reuse until all
 //! referenced blobs have been found ([`Store::end_withholding`](super::Store::end_withholding)).
 //!
-//! [`super::recovery`] has the cases for single batches, and [`super::damaged`] describes the logs that are withheld.
+//! [`super::recovery`] has the cases for single batches, and [`super::damaged`] describes the log segments that are
+//! withheld.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -81,7 +82,7 @@ fn ignore_read_only_error(result: std::io::Result<()>) -> Result<()> {
     }
 }
 
-/// Opens a core's directory, creating it if necessary. Returns the parts of the store and the segment to append to.
+/// Opens a store's directory, creating it if necessary. Returns the parts of the store and the segment to append to.
 pub(super) async fn open(config: Config) -> Result<(Rc<Parts>, Option<ActiveSegment>)> {
     config.disk.note_opening_step();
     let dir = core_dir(&config.data_dir, config.core);
@@ -96,8 +97,8 @@ pub(super) async fn open(config: Config) -> Result<(Rc<Parts>, Option<ActiveSegm
         }
     }
 
-    // Never write to an id that a summary covers. The summary would hide batches that are appended to one of its logs,
-    // or to a new log of the same id.
+    // Never write to a log segment whose id a summary covers. Startup reads the summary instead of the segment, so it
+    // would miss batches that are appended to that segment, or to a new segment with the same id.
     let first_writable = spans.iter().map(|span| span.last.saturating_add(1)).max();
     let next_id = files.values().flatten().max().map_or(1, |id| id + 1);
     let next_id = next_id.max(first_writable.unwrap_or(0));
@@ -157,7 +158,7 @@ pub(super) async fn open(config: Config) -> Result<(Rc<Parts>, Option<ActiveSegm
         header.restore(&parts).await;
     }
 
-    // Choose the active segment. The log that a clean shutdown has sealed qualifies only if it is the newest.
+    // Choose the active segment. The segment that a clean shutdown has sealed qualifies only if it is the newest.
     let mut active = resume(&parts, unsealed, newest).await?;
     if let Some(log) = closed.filter(|log| log.id == newest)
         && has_intact_batches(&parts.shared, &log).await?
@@ -170,8 +171,8 @@ pub(super) async fn open(config: Config) -> Result<(Rc<Parts>, Option<ActiveSegm
     Ok((parts, active))
 }
 
-/// Whether a sealed log could be replayed without its footer. This needs a scan, because neither reads nor the scrub
-/// would notice a damaged publish record.
+/// Whether a sealed log segment could be replayed without its footer, which is lost once the segment is continued. This
+/// needs a scan, because neither reads nor the scrub would notice a damaged publish record.
 async fn has_intact_batches(shared: &SharedStore, log: &ActiveSegment) -> Result<bool> {
     let scanned = scan(&log.file, log.salt(), log.tail).await?;
     let is_intact = scanned.bad.is_empty()
@@ -303,7 +304,7 @@ struct Replay<'a> {
 }
 
 impl Replay<'_> {
-    /// Replays the logs with these ids, in order, and then checks the extents. `spans` lists the summaries.
+    /// Replays the log segments with these ids, in order, and then checks the extents. `spans` lists the summaries.
     async fn replay_logs(&mut self, ids: Vec<u32>, spans: Vec<Span>) -> Result<()> {
         let disk = &self.config.disk;
         disk.note_logs_found(ids.len());
@@ -337,8 +338,8 @@ impl Replay<'_> {
         crate::reach!("log-loaded-from-a-summary");
         let id = log.salt.segment;
 
-        // Replay in the stage `Sealing`, in which the log has no rank for compaction. Otherwise each entry would change
-        // the rank.
+        // Replay in the stage `Sealing`, in which the segment is not a candidate for compaction. In the stage `Sealed`,
+        // each entry would update the segment's place in the order of compaction.
         let logs = &mut self.state.logs;
         logs.add(id, log.salt.reuse_nonce, log.length, Stage::Sealing);
         logs.add_used(id, log.tail - PAGE_BYTES as u64);
@@ -447,8 +448,9 @@ impl Replay<'_> {
             Err(Error::Corrupt(cause)) => {
                 self.report.add(damage(cause));
                 self.state.logs.add(id, 0, file_bytes, Stage::Damaged);
-                // Withheld logs are released after an inventory, so a misplaced file is not one of them. It may hold
-                // the shards of another drive, whose loss no inventory of this drive would notice.
+                // A withheld segment is freed once an inventory has found all shards of this drive. A misplaced file
+                // must never be freed in that way, because it may hold the shards of another drive. So it is kept
+                // without being withheld.
                 if cause != MISPLACED {
                     self.state.damaged.withhold(id);
                 }

@@ -1,6 +1,7 @@
 //! [`Parts`] assembles a store from its parts, and starts their background tasks.
 //!
 //! Each part owns its state, and refers only to parts in earlier rows. All of them use [`SharedStore`].
+//! [`crate::segment`] defines the terms.
 //!
 //! | part             | duty                                                  | uses                                           |
 //! |------------------|-------------------------------------------------------|------------------------------------------------|
@@ -103,7 +104,7 @@ impl Parts {
         compared
     }
 
-    /// Checks the files, and rescues the logs whose records would be lost when the process closes them.
+    /// Checks the files, and copies the records of log segments that would be lost when the process closes their files.
     pub(super) async fn rescue_before_shutdown(&self) -> Result<()> {
         let checked = self.check_files().await;
         self.reclaimer.rescue_before_shutdown().await?;

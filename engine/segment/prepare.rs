@@ -9,8 +9,8 @@
 //! Invariants of [`Preallocator`]:
 //! - Only one segment is prepared at a time, and at most one is ready. The writer therefore receives segments in
 //!   the order of their ids, which is the order in which startup replays them.
-//! - The segment that is ready is empty, and is not yet among the store's logs.
-//! - Only a dead or empty log is retired. Its file is offered for reuse only after its new name is durable.
+//! - The segment that is ready is empty, and is not yet among the store's log segments.
+//! - Only a dead or empty log segment is retired. Its file is offered for reuse only after its new name is durable.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -31,7 +31,8 @@ use crate::limits::{FIRST_GROWTH_BYTES, LARGE_BATCH_BYTES, ZERO_FILL_BYTES};
 
 /// A new log segment must leave only half of the reserve free, because deletes need log segments even on a full disk.
 const RESERVE_DIVISOR: u64 = 2;
-/// A segment that receives the records of a vanished log must leave only an eighth of the reserve free.
+/// A segment that receives the records of a [vanished](super::vanished) log segment must leave only an eighth of the
+/// reserve free.
 const RESCUE_RESERVE_DIVISOR: u64 = 8;
 /// How long the writer waits for the check of a prepared segment.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -174,8 +175,8 @@ impl Preallocator {
     pub(super) async fn take_prepared(&self, min_bytes: u64) -> Result<PreparedSegment> {
         let _busy = self.busy.acquire(1).await;
 
-        // A rescue may use more of the reserve, because the space of a vanished log is freed once its records are
-        // copied.
+        // Copying the records of a vanished log segment may use more of the reserve, because the vanished segment's
+        // space is freed afterwards.
         let share = if self.watch.has_unsaved_logs() {
             RESCUE_RESERVE_DIVISOR
         } else {
@@ -434,8 +435,9 @@ impl Preallocator {
         let path = self.shared.dir.join(file_name(Role::Log, id));
         let free = self.shared.dir.join(file_name(Role::Free, id));
 
-        // Never keep the file of a vanished log. A file that has replaced the log may have any length, or be a hard
-        // link to an operator's copy.
+        // Keep the file for reuse only if it has a suitable length, has neither vanished nor been damaged, and there
+        // are too few free files. A file that has replaced a vanished segment may have any length, or be a hard link to
+        // an operator's copy.
         let mut keep = self.is_log_length(length)
             && !self.watch.has_vanished(id)
             && !self.shared.state().damaged.contains(id)

@@ -23,7 +23,7 @@ pub(super) struct CommitQueue {
     pub(super) writers: io::Writers,
     /// Decides how long a group commit waits for those writers.
     pub(super) pacer: io::Pacer,
-    /// Wakes the log writer: a batch is waiting, a log has vanished, or the queue was closed.
+    /// Wakes the log writer: a batch is waiting, a log segment's file has vanished, or the queue was closed.
     pub(super) work: Event,
 }
 

@@ -1,10 +1,10 @@
-//! Finds the logs that were truncated or overwritten in place, for example with an older copy.
+//! Finds the log segments that were truncated or overwritten in place, for example with an older copy.
 //!
 //! The scrub reads shards, but not the publish records of large shards. The loss of such a record would therefore show
 //! only at the next startup. To notice it earlier, each check reads back:
 //! - the publish records that were written since the previous check,
-//! - the end of the active log,
-//! - the trailers of a few sealed logs, in rotation.
+//! - the newest record of the active log segment,
+//! - the trailers of a few sealed log segments, in rotation.
 //!
 //! Invariants of [`ReadBack`]:
 //! - Records are noted in the order of the log, and only once they are durable.
@@ -24,7 +24,8 @@ use crate::format::{
 };
 use crate::io::{File, random_u64};
 
-/// The number of sealed logs that one check reads. At this rate, 4,000 logs are covered in an hour and a half.
+/// The number of sealed log segments that one check reads. A check runs every 10 s
+/// ([`crate::limits::FILE_CHECK_INTERVAL`]), so 4,000 segments are covered in about an hour and a half.
 const TRAILERS_PER_CHECK: usize = 8;
 /// The records that begin in one aligned range of this many bytes share a read.
 const READ_BYTES: u64 = 64 << 10;
@@ -45,7 +46,7 @@ impl Record {
     }
 }
 
-/// The part of a log that one read verifies.
+/// The part of a log segment that one read verifies.
 #[derive(Clone, Copy)]
 enum Place<'a> {
     /// The headers of these records. The list is in order, and not empty.
@@ -53,15 +54,16 @@ enum Place<'a> {
     Trailer,
 }
 
-/// Reads back the logs of one store, and remembers what the next check must read.
+/// Reads back the log segments of one store, and remembers what the next check must read.
 pub(super) struct ReadBack {
     shared: Rc<SharedStore>,
     watch: Rc<FileWatch>,
     newest: Cell<Option<Record>>,
-    /// The record that was newest at the previous check, and the publish records written since. Reading only the newest
-    /// record is not enough, because it may have been appended to a file that was overwritten.
+    /// The record that was newest at the previous check, and the publish records written since. If the file was
+    /// overwritten with an older copy, the records that were appended afterwards still read correctly. So these earlier
+    /// records must be read in addition to the newest one.
     unchecked: RefCell<Vec<Record>>,
-    /// The sealed log that was read last; `None` before the first check.
+    /// The sealed log segment that was read last; `None` before the first check.
     cursor: Cell<Option<u32>>,
 }
 
@@ -76,7 +78,7 @@ impl ReadBack {
         }
     }
 
-    /// Notes that this record of the active log is durable.
+    /// Notes that this record of the active log segment is durable.
     pub(super) fn note_record(&self, log: u32, entry: &SegmentEntry) {
         let record = Record {
             log,
@@ -92,7 +94,8 @@ impl ReadBack {
         }
     }
 
-    /// Reads back some logs, and treats those that have changed as vanished.
+    /// Reads back some log segments. Those that have changed are treated as if their files had been removed
+    /// ([`super::vanished`]).
     pub(super) async fn check_logs(&self) {
         let records = self.take_records();
         for neighbours in records.chunk_by(Record::shares_read_with) {
@@ -135,8 +138,8 @@ impl ReadBack {
                 .map(|(id, _)| id)
         };
 
-        // Begin at a random log. Otherwise a node that restarts before it has checked all logs would always check the
-        // same ones.
+        // Begin at a random segment. Otherwise a node that restarts before it has checked all segments would always
+        // check the same ones.
         let random_log = || sealed().nth(random_u64() as usize % sealed().count().max(1));
         let Some(last_read) = cursor.get().or_else(random_log) else {
             return Vec::new();
@@ -164,7 +167,8 @@ impl ReadBack {
 
         let file = match self.watch.open_file(Class::Log, id) {
             Some(file) => file,
-            // Do not add the handle to the table of open files, because the log may be retired in the meantime.
+            // Do not add the handle to the table of open files. The segment may be retired in the meantime, and the
+            // handle would then keep its file open.
             None => {
                 let path = self.shared.segment_path(Class::Log, id);
                 let opened = File::open(&path).await;
@@ -195,6 +199,7 @@ impl ReadBack {
         Ok(())
     }
 
+    /// Returns the records to check now, in order. The newest record is checked now, and again in the next check.
     fn take_records(&self) -> Vec<Record> {
         let newest = self.newest.get();
         let mut records = self.unchecked.replace(Vec::from_iter(newest));
@@ -208,6 +213,7 @@ impl ReadBack {
         records
     }
 
+    /// Adds records whose read has failed to the next check, unless they have used up their attempts.
     fn retry(&self, records: &[Record]) {
         for mut record in records.iter().copied() {
             record.failed_reads += 1;

@@ -1,13 +1,19 @@
 //! [`Reclaimer`] decides when and where a store frees space.
 //!
-//! One *pass* rescues the logs whose files have vanished ([`super::vanished`]), compacts at most one log segment
-//! ([`super::compact`]), retires the dead log segments ([`super::prepare`]), and returns free extent space to the
-//! file system ([`super::extent_files`]).
+//! One *pass* has these steps:
+//!
+//! 1. It copies the records of log segments whose files were removed or replaced. Such a segment has *vanished*, and
+//!    the copying is its *rescue* ([`super::vanished`]).
+//! 2. It *retires* (recycles or deletes) the *dead* log segments, which have no live records ([`super::prepare`]).
+//! 3. It compacts and retires at most one more log segment, preferably a damaged one ([`super::compact`]).
+//! 4. If disk space is low, it deletes surplus free log segments.
+//! 5. It returns free extent space to the file system ([`super::extent_files`]).
+//! 6. It prepares the next log segment, if there was no space for that earlier.
 //!
 //! Invariants:
-//! - Only one pass or rescue runs at a time, so at most one log is being compacted.
-//! - A log is retired only when it is dead and has no readers. The store forgets the log only after its retirement
-//!   is durable.
+//! - Only one pass or rescue runs at a time, so at most one log segment is being compacted.
+//! - A log segment is retired only when it is dead and has no readers. The store forgets the segment only after its
+//!   retirement is durable.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -28,16 +34,17 @@ use crate::io::{self, Semaphore};
 const COMPACT_PERCENT: u64 = 50;
 /// Replaces [`COMPACT_PERCENT`] while disk space is low.
 const LOW_SPACE_COMPACT_PERCENT: u64 = 90;
-/// Replaces [`COMPACT_PERCENT`] while shards are moved off the drive from front to back. The remaining shards in the
-/// segment that the moves have reached are about to leave anyway.
+/// Replaces [`COMPACT_PERCENT`] while shards are being moved off the drive in disk order. A partly emptied segment will
+/// soon be empty, so compacting it would be wasted work.
 const MOVING_COMPACT_PERCENT: u64 = 1;
 /// The number of free log segments that are kept while disk space is low. Deletes and compaction need them.
 const LOW_SPACE_FREE_SEGMENTS: usize = 2;
 /// How often the reclaimer checks for work without being notified.
 const RECLAIM_EVERY: Duration = Duration::from_secs(1);
-/// The pause after a failed compaction.
+/// The pause after a failed pass.
 const RECLAIM_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(64));
-/// How long a shutdown waits for the writer to stop appending to a vanished log, and how often it checks.
+/// How long a shutdown waits until every vanished log segment can be rescued, and how often it tries. The writer must
+/// first stop appending to the segment.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 const LEAVE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -111,7 +118,8 @@ impl Reclaimer {
         drop(self.reclaiming.acquire(1).await);
     }
 
-    /// Runs one reclaim pass, compacting at most one segment. Returns whether it reclaimed anything.
+    /// Runs one pass. Returns whether it has freed, compacted or prepared anything, in which case another pass may make
+    /// further progress.
     pub(super) async fn reclaim_once(&self) -> Result<bool> {
         let _reclaiming = self.reclaiming.acquire(1).await;
 
@@ -168,7 +176,8 @@ impl Reclaimer {
     /// Returns a damaged log segment that is no longer needed, or whose next compaction is due.
     fn choose_damaged(&self, low_space: bool) -> Option<u32> {
         let state = self.shared.state();
-        // The read errors of a faulty disk say nothing about one segment, and must not use up its attempts.
+        // While the whole disk is faulty, a failed read does not show that this segment is bad. So do not spend one of
+        // the segment's limited attempts.
         let may_read = |id| {
             self.shared.config.disk.fault().is_none()
                 && (!low_space || self.has_room_to_compact(id))
@@ -186,8 +195,9 @@ impl Reclaimer {
         chosen.map(|(id, _)| id)
     }
 
-    /// Whether there is room for the copies of a segment's records. Without it, compaction would use up the space that
-    /// deletes need, and free no space.
+    /// Whether there is room for the copies of a segment's records, either in further log segments or in half of the
+    /// space that is left in the active segment. Without such room, compaction would use up the space that deletes
+    /// need, and free no space.
     fn has_room_to_compact(&self, id: u32) -> bool {
         let logs = &self.shared.state().logs;
         let room_for_logs = self.preallocator.room_for_logs();
@@ -222,7 +232,7 @@ impl Reclaimer {
         result
     }
 
-    /// Copies the records of the vanished logs to which the writer no longer appends. The caller must hold
+    /// Copies the records of the vanished log segments to which the writer no longer appends. The caller must hold
     /// `reclaiming`.
     async fn rescue_vanished_logs(&self) -> Result<()> {
         debug_assert_eq!(self.reclaiming.available(), 0);
@@ -242,20 +252,26 @@ impl Reclaimer {
         result
     }
 
+    /// Copies the records of one vanished log segment. The result is also `Ok` if the segment cannot be rescued yet. It
+    /// then stays among the unsaved segments.
     async fn rescue(&self, id: u32) -> Result<()> {
+        // Write nothing to a missing drive, whose path may lead to another drive's files by now.
         if self.shared.config.disk.missing_cause().is_some() {
             return Ok(());
         }
 
         match self.shared.stage_of(id) {
+            // The segment is still in use, so a later pass rescues it.
             Some(Stage::Active | Stage::Sealing | Stage::Compacting) => return Ok(()),
             Some(Stage::Sealed | Stage::Unsealed) => self.compactor.compact(id).await?,
-            // A damaged log is not retired while it is needed, because the file that has replaced it may be an intact
-            // copy.
+            // Copy what is readable, but keep the segment. Retiring it would delete the file that is now at its path,
+            // which may be an intact copy.
             Some(Stage::Damaged) => self.compactor.copy_intact_records(id).await?,
             Some(Stage::Dead) | None => {}
         }
 
+        // Some records may be unreadable. Write the publish records again from memory, and let an inventory find out
+        // which small shards are lost.
         if self.shared.stage_of(id) == Some(Stage::Damaged) {
             self.compactor.republish_extents(id).await?;
             self.watch.give_up(Class::Log, id);
@@ -264,7 +280,7 @@ impl Reclaimer {
         Ok(())
     }
 
-    /// Rescues the logs whose records would be lost when the process closes them.
+    /// Rescues the log segments whose records would be lost when the process closes their files.
     pub(super) async fn rescue_before_shutdown(&self) -> Result<()> {
         let began = io::now();
         while self.watch.has_unsaved_logs() {

@@ -30,7 +30,7 @@ use crate::limits::FIRST_GROWTH_BYTES;
 /// synced, sealed or prepared concurrently.
 pub(super) const MAX_TASKS: usize = 1024;
 
-/// The state that the parts of one core's store share.
+/// The state that the parts of one store share.
 pub(super) struct SharedStore {
     pub(super) config: Config,
     pub(super) dir: PathBuf,
@@ -200,7 +200,7 @@ impl SharedStore {
             .min(max_bytes)
     }
 
-    /// Whether there is too little space to grow by the largest step.
+    /// Whether disk space is *low*: growing a file by the largest step would use the reserve.
     pub(super) fn low_on_space(&self) -> bool {
         let config = &self.config;
         let step = config

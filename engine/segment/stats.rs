@@ -1,11 +1,11 @@
-//! Statistics of one core's segment store.
+//! Statistics of one store.
 
 use hdrhistogram::Histogram;
 
 /// Number of buckets of the batch size histogram: 1, 2, 3–4, 5–8, ... records; the last is unbounded.
 pub const BATCH_BUCKETS: usize = 12;
 
-/// The statistics of one core's store at one moment.
+/// The statistics of one store at one moment.
 #[derive(Debug, Clone, Default)]
 #[allow(missing_docs, reason = "some fields need no more than their names")]
 pub struct Stats {

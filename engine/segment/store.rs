@@ -1,4 +1,5 @@
-//! [`Store`], the public interface to one core's segments: append, reserve, publish, locate, pin and delete.
+//! [`Store`], the public interface to one directory of segments: append, reserve, publish, locate, pin and delete.
+//! [`crate::segment`] defines the terms.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -28,7 +29,7 @@ use crate::io;
 use crate::limits::{EXTENT_BYTES, MAX_DELETES_PER_RECORD, MAX_PUBLISH, MAX_RECORD_BODY_BYTES};
 use crate::placement::group::BlobCount;
 
-/// One core's store. It is cheap to clone and stays on its core.
+/// A handle to one store. It is cheap to clone, and stays on the core that owns the store.
 #[derive(Clone)]
 pub struct Store {
     parts: Rc<Parts>,
@@ -46,7 +47,7 @@ pub struct PublishItem {
 }
 
 impl Store {
-    /// Opens a core's directory, creating it if necessary, and recovers its contents.
+    /// Opens a store's directory, creating it if necessary, and recovers its contents.
     ///
     /// # Errors
     /// Returns [`Error::Io`] if the directory cannot be used, and [`Error::Unsupported`] if a newer version wrote to
@@ -183,8 +184,8 @@ impl Store {
             synced = synced.and(sync.get().await);
         }
 
-        // Fail if a segment's file has vanished. The inventory that follows such a loss may have begun before these
-        // extents were indexed, and would then miss them.
+        // Fail if a segment's file was removed or replaced. The inventory that follows such a loss may have begun
+        // before these extents were indexed, and would then not report them as lost.
         let is_lost = |item: &PublishItem| shared.state().extents.is_missing(item.at.segment);
         if items.iter().any(is_lost) {
             synced = Err(Error::Busy(crate::error::busy::SYNC_FAILED));
@@ -422,8 +423,8 @@ impl Store {
 
     /// Marks a blob as referenced, so that orphan garbage collection keeps it.
     ///
-    /// Returns whether the blob appears intact: all of its extents are here and lie within their files, its log has not
-    /// vanished, and compaction has not found it damaged.
+    /// Returns whether the blob appears intact: all of its extents are here and lie within their files. For a small
+    /// shard, the file of its log segment must still be in place, and compaction must not have found damage in it.
     pub fn mark(&self, data_id: DataId) -> bool {
         let mut state = self.shared().state_mut();
         let is_complete = state.index.mark(data_id);
@@ -514,7 +515,7 @@ impl Store {
             || preallocator.free_files() >= 2
     }
 
-    /// Reclaims space now. Returns whether there was any to reclaim. This also runs in the background.
+    /// Reclaims space now. Returns whether another call may make further progress. This also runs in the background.
     ///
     /// # Errors
     /// Returns [`Error::Io`] if an operation on a file fails. The remaining work is retried later.
@@ -581,15 +582,16 @@ impl Store {
                  next startup reports any lost shards");
         }
 
-        // Close the queue only now, because a rescue must still append to the log.
+        // Close the queue only now, because the records of a removed log segment are saved by appending them to the
+        // log.
         self.shared().queue.close();
         self.shared().reclaim.notify();
         self.parts.writer.wait_for_exit().await;
         self.parts.quiesce().await;
     }
 
-    /// Like [`Store::shutdown`], but also seals the active log and retires the prepared one, so that the next startup
-    /// need not scan their unused space.
+    /// Like [`Store::shutdown`], but also seals the active log segment and retires the prepared one, so that the next
+    /// startup need not scan their unused space.
     pub async fn close(&self) {
         let shared = self.shared();
         let can_write = shared.is_open() && !shared.config.disk.is_hung();

@@ -39,7 +39,8 @@ impl Trials {
     pub(super) async fn run(&self, reservation: Reservation) -> Result<()> {
         let result = self.write_and_compare(reservation).await;
 
-        // Keep a page that has failed reserved for a while, so that one bad sector does not fail every trial.
+        // If the trial has failed, keep its page reserved, so that the next trial uses another page. Otherwise one bad
+        // sector would fail every trial.
         let mut reserved = self.failed_pages.borrow_mut();
         debug_assert!(reserved.len() < FAILED_PAGES_MAX);
         reserved.push(reservation);

@@ -1,8 +1,9 @@
-//! Detects the segment files that are removed or replaced while the store is running. Such a file has *vanished*.
+//! Detects the segment files that are removed or replaced while the store is running. Such a file has *vanished*. A log
+//! segment ("log" for short) that [`super::read_back`] finds overwritten is treated in the same way.
 //!
-//! An open file outlives its name, so reads and writes would not notice the loss. Each store therefore compares its
-//! segments with its directory: periodically, before a scrub, and when it shuts down. Afterwards it reports as intact
-//! only the shards that its next startup would find.
+//! A file that is deleted while it is open can still be read and written, so the store would not notice the loss. Each
+//! store therefore compares its segments with its directory: periodically, before a scrub, and when it shuts down.
+//! Afterwards it reports as intact only the shards that its next startup would find.
 //!
 //! | file that has vanished         | action                                                                             |
 //! |--------------------------------|------------------------------------------------------------------------------------|
@@ -12,8 +13,8 @@
 //!
 //! If a tombstone is lost, the next startup finds the deleted shard again, and deletes it as an orphan.
 //!
-//! [`FileWatch`] only finds and records vanished files. [`super::reclaim`] copies the records of a vanished log,
-//! which is called its *rescue*.
+//! [`FileWatch`] only finds and records vanished files. [`super::reclaim`] copies the records of a vanished log, which
+//! is called its *rescue*. Until then, the log is *unsaved*.
 //!
 //! Invariants:
 //! - A log counts as vanished until it has been retired.
@@ -144,6 +145,8 @@ impl FileWatch {
             let inode = listing.get(&segment).copied();
             let previous = self.sightings.borrow().get(&segment).cloned();
 
+            // Skip a segment whose name leads to the same inode as before. For any other segment, find the handle of
+            // the file that the store has been using, if that file is still open.
             let original = match &previous {
                 None => self.open_file(class, id),
                 Some(previous) if previous.inode != inode => previous.file.upgrade(),

@@ -1,4 +1,5 @@
-//! Serves the pieces of a long read from the node's block cache, and fills the cache when a long read is repeated.
+//! Serves the pieces of a long read from the node's block cache, and fills the cache when a long read is repeated. A
+//! read is *long* if its range exceeds [`SMALL_BLOB_BYTES`](crate::limits::SMALL_BLOB_BYTES).
 
 use std::iter::once;
 use std::time::Duration;
@@ -34,7 +35,8 @@ impl BlobReader {
         self
     }
 
-    /// Returns the next piece, if the cache has it. Otherwise the rest of the range comes from the shards.
+    /// Returns the next piece, if the cache has it, memory is available, and the shards can be pinned for the later
+    /// pieces. After a `None`, the rest of the range comes from the shards.
     pub(super) async fn load_cached(&mut self) -> Option<Piece> {
         self.caching = Caching::Off;
         let blocks = self.next_blocks(self.blocks.start).ok()?;

@@ -1,5 +1,5 @@
-//! Runs concurrent shard reads and reports slow ones, so that the caller can start a hedged read. A slow read keeps
-//! running, because its shard may be the last copy.
+//! Runs concurrent shard reads and reports slow ones, so that the caller can start a hedged read. A slow read is not
+//! cancelled, because the other shards may turn out to be unreadable.
 
 use std::future::poll_fn;
 use std::ops::Range;

@@ -9,7 +9,7 @@
 //! - Extents are pinned while they are read, so a concurrent delete cannot free them.
 //! - Memory per request is bounded, and none is held after [`BlobReader::release`].
 //!
-//! Choosing the object version and repairing damaged shards are done elsewhere.
+//! The caller chooses the object version, and repair replaces damaged shards. [`crate::blob`] defines the terms.
 
 mod cached;
 mod copies;
@@ -331,6 +331,8 @@ impl BlobReader {
             None => overtaken.pop(),
         };
 
+        // Remember the error that is reported if every copy fails. "Not found" never replaces an earlier error, and
+        // corruption replaces one only if no other copy is left to try.
         match error {
             Error::NotFound | Error::Corrupt(_) if next.is_some() => {}
             Error::NotFound => {}
@@ -454,7 +456,7 @@ impl BlobReader {
         self.widen_window();
 
         // The read-ahead grows only as the client consumes pieces, so that a client that stalls early holds little
-        // memory.
+        // memory. It starts with one piece. After that, up to three reads start for each piece that is consumed.
         let new_reads = if is_first { 1 } else { 3 };
         for _ in 0..new_reads {
             let from = self
@@ -506,8 +508,9 @@ impl BlobReader {
     /// Starts reading the piece that begins at block `from`. Returns `None` if the read-ahead so far, the blocks
     /// `first..from`, already covers the network's bandwidth-delay product.
     ///
-    /// Half of the budget must stay free: a slow client must not hold several pieces while others
-    /// wait, and a copy must leave memory for its writer.
+    /// Also returns `None` at the end of the range, before the window has reached its full size, and if less than half
+    /// of the memory budget would stay free. A slow client must not hold several pieces while other clients wait, and a
+    /// CopyObject must leave memory for its writer.
     fn read_ahead(&self, first: u64, from: u64) -> Option<(Range<u64>, JoinHandle<Result<Piece>>)> {
         if from >= self.blocks.end || self.window < PIECE_BLOCKS {
             return None;

@@ -1,4 +1,5 @@
-//! A piece: consecutive blocks of a blob in memory. The blocks stay in the buffers into which their shards were read.
+//! A piece: consecutive blocks of a blob in memory. The blocks stay in the buffers into which their shards were read,
+//! and are [framed](crate::frame) unless they come from the cache.
 
 use std::ops::Range;
 

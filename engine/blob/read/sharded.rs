@@ -26,7 +26,7 @@ use crate::io;
 use crate::limits::BLOCK_BYTES;
 use crate::shard::{BlobRef, Hold, Holder, ShardReader, ShardStore};
 
-/// How long a release waits for the pin of one shard before it tries another shard.
+/// How long [`ShardedReader::hold`] waits for the pin of one shard before it tries another shard.
 const PIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The runs of blocks that were read, each with its shard index.
@@ -218,6 +218,9 @@ impl ShardedReader {
         // The first piece spans a whole stripe, so that reading it pins k shards.
         let min_blocks = if self.is_pinned.get() { 1 } else { k };
         let end = blocks.start + (window as u64).max(min_blocks);
+
+        // End the piece at a stripe boundary, unless it reaches the end of the range or would be shorter than a stripe.
+        // In any case, stop where a new extent may begin.
         let aligned = end - end % k;
         let end = if end < blocks.end && aligned >= blocks.start + k {
             aligned
@@ -227,11 +230,11 @@ impl ShardedReader {
         Ok(blocks.start..blocks.end.min(end).min(end_of_piece(blocks.start / k) * k))
     }
 
-    /// Reads framed blocks. A block that could be neither read nor reconstructed is left invalid,
-    /// for [`ShardedReader::restore`].
+    /// Reads framed blocks. A block that could be neither read nor reconstructed is filled with zeros, so that it fails
+    /// verification. The caller then retries that block with [`ShardedReader::restore`].
     ///
     /// # Errors
-    /// Returns [`Error::Unreachable`] or [`Error::Busy`] if too few nodes answer.
+    /// Returns [`Error::Unreachable`], [`Error::Busy`] or [`Error::DiskStalled`] if too few shards respond.
     pub(super) async fn read(
         &self,
         store: &ShardStore,

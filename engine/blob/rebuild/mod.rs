@@ -9,7 +9,7 @@
 //! - Memory is bounded at any blob size.
 //! - The new shard is stored under a new id, so a late delete of an earlier instance cannot remove it.
 //!
-//! The caller updates the blob's record.
+//! The caller updates the blob's record. [`crate::blob`] defines the terms.
 
 mod prefetch;
 
@@ -153,7 +153,7 @@ pub async fn rebuild_shard(
 
         let framed = sources.build_blocks(0..block_count(payload)).await?;
         match drive.store(SmallShard::of(header, shard, framed)).await {
-            // The drive may still have room in its extents.
+            // The log is full, but the drive's extent segments may still have free space, so continue below.
             Err(Error::Full) if !is_small_blob => {}
             stored => return stored.map(|()| durable),
         }
@@ -164,7 +164,8 @@ pub async fn rebuild_shard(
     Ok(durable)
 }
 
-/// Returns the bytes of memory needed to build a shard of `shard_bytes` in one piece.
+/// Returns the bytes of memory that are reserved to build a shard of `shard_bytes` in one piece: the size of the whole
+/// blob, for the source shards, plus twice the size of the new shard.
 fn working_bytes(blob: &BlobRef, shard_bytes: usize) -> usize {
     framed_len(blob.size) as usize + 2 * shard_bytes
 }

@@ -28,8 +28,9 @@ impl BlobWriter {
         Ok(())
     }
 
-    /// Writes the trailers of the most recently closed blocks, which are the first `len` bytes of `buf`. The trailers
-    /// identify the shards of `profile`. If encryption is enabled, each block is encrypted first.
+    /// Writes the [trailers](crate::frame) of the most recently filled blocks, which are the first `len` bytes of
+    /// `buf`. Each checksum covers the index of the shard that stores the block under `profile`. If encryption is
+    /// enabled, each block is encrypted first.
     pub(super) async fn finalise_blocks(
         &mut self,
         buf: &mut StripedBuf,

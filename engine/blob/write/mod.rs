@@ -12,11 +12,12 @@
 //! - Memory per request is bounded at any blob size ([`crate::limits`]).
 //! - The memory of a stalled body can be reduced to a page, or to the bytes received if the body is small
 //!   ([`BlobWriter::park`]).
-//! - A stored blob is durable and published when [`BlobWriter::finish`] returns. It is deleted again unless the caller
-//!   keeps it.
+//! - A stored blob is durable and *published* (listed in the index of each of its drives) when [`BlobWriter::finish`]
+//!   returns. It is deleted again unless the caller keeps it.
 //! - A dropped writer leaves nothing behind. Its disk space is released only after its writes in flight have completed.
 //!
-//! The caller commits the blob, and compares the digests with those that the client declared.
+//! The caller commits the blob, and compares the digests with those that the client declared. [`crate::blob`] defines
+//! the terms.
 
 mod encrypt;
 #[cfg(test)]
@@ -78,7 +79,7 @@ pub struct BlobWriter {
     encryptor: Option<Encryptor>,
     /// The tag of the current block, if it arrives encrypted.
     tag: Option<Tag>,
-    /// Number of signed chunks that end in bytes not yet hashed.
+    /// The number of signed chunks (of an `aws-chunked` body) that end in bytes not yet hashed.
     chunk_ends: usize,
     /// The shards whose writes failed while the body arrived: bit i is shard i.
     failed_shards: u64,
@@ -94,13 +95,14 @@ struct Filling {
     /// The buffer. It has a part for each data shard, unless it is parked or the blob is known to be small.
     buf: StripedBuf,
     held: BudgetPermit,
-    /// Whether the buffer was shrunk to the bytes received, and has no room for more.
+    /// Whether the upload is *parked*: its buffer was shrunk to the bytes received, and has no room for more.
     parked: bool,
     /// The offset of the current block in the buffer.
     start: usize,
     /// Payload bytes in the current block.
     fill: usize,
-    /// The first part of the current block, if it was spilled to disk. That part of the buffer is then not valid.
+    /// The first part of the current block, if it was *spilled* (written to disk while the upload was parked). That
+    /// part of the buffer is then not valid.
     spilled: Option<Spilled>,
     /// The payload ranges that are not yet hashed.
     unhashed: Ranges,
@@ -125,7 +127,7 @@ pub enum Finished {
 }
 
 impl Finished {
-    /// The blob's id and layout.
+    /// The blob's id, partition, profile and size.
     pub fn blob_ref(&self) -> BlobRef {
         match self {
             Finished::Small { blob, .. } => blob.blob_ref(),
@@ -141,7 +143,7 @@ impl Finished {
         }
     }
 
-    /// Returns a claim on the blob; `None` if it has no bytes to store.
+    /// Returns a [`Claim`] on the blob; `None` if it has no bytes to store.
     pub fn claim(&self) -> Option<Claim> {
         match self {
             Finished::Small { blob, .. } if blob.framed.is_empty() => None,
@@ -463,7 +465,8 @@ impl BlobWriter {
         self.closed_blocks += 1;
 
         let is_full = filling.start >= filling.limit;
-        // The last blocks are hashed when the blob is finished.
+        // Decide whether to hash now. Waiting gives the hashing service larger batches. The last blocks normally wait
+        // until the blob is finished, and the others until a slice has accumulated or the buffer is full.
         let bytes_left = self.size.map(|size| size - self.received);
         let should_hash = match bytes_left {
             Some(0) if self.received <= SMALL_BLOB_BYTES as u64 => false,
@@ -769,7 +772,8 @@ impl BlobWriter {
             return self.store_small_shards().await;
         }
 
-        // Only the writer of a single local shard hands its last blocks back, to be hashed during the sync.
+        // Hash the last blocks now, unless they can be hashed during the sync. That requires plaintext blocks and a
+        // single local shard, because only the writer of such a shard hands its buffer back.
         if !matches!(self.shards[..], [ShardWriter::Local(_)]) || self.encryptor.is_some() {
             self.hash().await;
         }

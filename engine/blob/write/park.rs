@@ -68,8 +68,9 @@ fn copy_of(bytes: &[u8]) -> Buf {
 }
 
 impl BlobWriter {
-    /// Returns the size of the next buffer, in blocks. The size is limited by the free memory, because with many parity
-    /// shards a whole piece could exceed what the budget can ever grant.
+    /// Returns the size of the next buffer, in blocks. The buffer has a whole piece only if the piece and its parity
+    /// fit into two thirds of the free memory. With many parity shards, a whole piece could exceed what the budget can
+    /// ever grant.
     pub(super) fn next_blocks(&self) -> usize {
         let free_bytes = self.store.budget().free();
         let piece_bytes = PIECE_BLOCKS * BLOCK_BYTES * self.shards.len() / usize::from(self.blob.k);
@@ -100,9 +101,11 @@ impl BlobWriter {
             self.hash().await;
         }
 
-        // Spilling requires k = 1, because a stripe is written as a whole, and a local shard, because pages on another
-        // node cannot be read back. It also makes the write depend on the first shard, which is harmless only if the
-        // write needs all shards anyway.
+        // Spilling has three requirements:
+        // - k = 1, because a stripe is written as a whole.
+        // - The first shard is local, because pages on another node cannot be read back.
+        // - The write needs all shards anyway. Only the first shard has the spilled bytes, so the write cannot continue
+        //   without that shard.
         let needs_all_shards = self.shards.len() == write_quorum(self.profile());
         let can_spill = self.blob.k == 1 && needs_all_shards && self.shards[0].as_local().is_some();
         if self.has_buffer() && !self.may_be_small() {
@@ -261,7 +264,8 @@ impl BlobWriter {
         if crc.finish() != spilled.crc.finish() {
             let cause = std::io::ErrorKind::InvalidData.into();
             self.note_failed_shard(0, &Error::io("read back a spilled block", &cause));
-            // A failed sync loses earlier writes. The client still has the whole body and can retry.
+            // The pages differ from those that were written, which can happen after a failed sync of their file. Report
+            // a temporary error, because the client still has the whole body and can retry.
             return Err(Error::Busy(crate::error::busy::SPILL_LOST));
         }
 

@@ -12,9 +12,9 @@ use crate::limits::BLOCK_BYTES;
 use crate::shard::{Blocks, ShardWrites, SmallShard, enough_durable};
 
 impl BlobWriter {
-    /// Whether the complete blob has small shards and is still entirely in the buffer. Its first stripes may already
-    /// have been written, because the upload stalled, memory was low or the length was unknown. Such a blob continues
-    /// in its extents.
+    /// Whether the complete blob has small shards and is still entirely in the buffer. If the upload stalled, memory
+    /// was low or the length was unknown, the first stripes may already have been written to extents. The result is
+    /// then false, and the rest of the blob goes to those extents too.
     pub(super) fn has_small_shards(&self) -> bool {
         let buffered_blocks = self
             .filling
@@ -62,8 +62,8 @@ impl BlobWriter {
                 let shard = SmallShard::of(blob, index, framed);
                 let framed = shard.framed.clone();
                 match drive.store(shard).await {
-                    // Fall back to an extent. If the drive does not punch holes, the log cannot use the space of
-                    // deleted extents.
+                    // The log is full, so fall back to an extent. On a file system that cannot punch holes, the space
+                    // of deleted extents is available only to new extents.
                     Err(Error::Full) => {}
                     stored => return stored,
                 }

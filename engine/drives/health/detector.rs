@@ -1,4 +1,5 @@
-//! Derives a disk's state from the operation counts of each tick. It performs no I/O, and measures time only in ticks.
+//! Derives a disk's state from the operation counts of each *tick* (one second). It performs no I/O, and measures time
+//! only in ticks. [The parent module](super) explains probes and trials.
 //!
 //! | state | begins | ends |
 //! |---|---|---|
@@ -17,7 +18,7 @@ use crate::io::Instant;
 /// A disk is hung after this many ticks without progress. Including the probe interval and a ping, peers learn of a
 /// hang within 9 s.
 const HUNG_TICKS: u32 = 6;
-/// A stalled operation that this many probes have overtaken is stuck rather than queued.
+/// A stalled operation is stuck, rather than waiting in a queue, once this many probes have succeeded during its stall.
 const OVERTAKING_PROBES: u64 = 3;
 /// A disk is failing after this many ticks with errors from one source.
 const FAILING_TICKS: u32 = 3;
@@ -36,11 +37,12 @@ const QUEUED_MICROS: u64 = 40_000;
 /// A disk is busy after working off a queue for this many ticks in a row. One tick is not enough, because such a tick
 /// also follows a stall.
 const BUSY_TICKS: u32 = 2;
-/// The disk still executes abandoned reads, but their completion is not observed. So a busy disk still counts as busy
-/// for up to this many consecutive ticks with abandoned reads.
+/// A read is *abandoned* if it is cancelled after a long wait. The disk still executes such a read, but its completion
+/// is not counted, so the disk seems to do less than it does. A busy disk therefore still counts as busy for up to this
+/// many consecutive ticks with abandoned reads.
 const UNSEEN_TICKS: u32 = 3;
-/// While a disk is busy, only one in this many ticks counts towards a stall. A sync is several transfers, each of which
-/// queues anew.
+/// While a disk is busy, only one in this many ticks counts towards a stall. A sync consists of several transfers, and
+/// each of them waits in the disk's queue again, so a sync takes much longer than a single read.
 const BUSY_STALL_FACTOR: u32 = 5;
 
 /// The operations of one source during one tick.
@@ -97,7 +99,7 @@ pub(super) struct Detector {
     unseen_ticks: u32,
     now: Instant,
     sources: [SourceState; SOURCES],
-    /// Ticks since any write completed.
+    /// Ticks since a segment write, a write of the Raft log or a probe last completed.
     silent_ticks: u32,
     slow_write_ticks: u32,
     ticks_since_write: u32,
@@ -214,7 +216,9 @@ impl Detector {
             } else {
                 state.ticks_since_error + 1
             };
-            // A success does not clear the errors of segment writes, because some files may work while others fail.
+            // Errors are cleared in two ways. A success clears them immediately, except for segment writes, where some
+            // files may work while others fail. Errors also expire after a time without one, but those of segment
+            // writes only if a real write has succeeded since.
             let has_recovered = sample.succeeded > 0 && source != IoSource::Segments as usize;
             if sample.failed > 0 {
                 state.has_worked = false;
@@ -232,6 +236,8 @@ impl Detector {
     }
 
     fn is_hung(&self) -> bool {
+        // A long stall alone may be due to a long queue. It is a hang only if no synced write has completed for as
+        // long, or if probes that began later have succeeded.
         self.sources.iter().any(|state| {
             state.stalled_ticks >= HUNG_TICKS
                 && (self.silent_ticks >= HUNG_TICKS || state.overtaken >= OVERTAKING_PROBES)

@@ -76,7 +76,8 @@ impl FaultCounts {
     /// Records that a scrub has read the whole drive. `is_clean` means that it found no damage.
     pub fn end_scrub(&mut self, is_clean: bool) {
         match self.integrity() {
-            // A drained drive is always clean, so only an operator can give it another chance.
+            // A clean scrub does not clear this state, because a drive that was drained has no shards and is always
+            // found clean. Only an operator can give the drive another chance.
             Integrity::Corrupting => {
                 self.found_clean_ms = if is_clean { unix_ms() } else { 0 };
                 return;

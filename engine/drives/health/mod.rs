@@ -4,8 +4,11 @@
 //! monitor passes the counts to the [`detector`]. A disk that still completes writes is busy and not hung, however long
 //! its queue is.
 //!
-//! A probe can prove a fault, but not a recovery. A disk whose segment writes have failed must pass a *trial*, which is
-//! a real write in each of its stores.
+//! A failed probe proves a fault, but a successful probe does not prove that the segment files can be written. A disk
+//! whose segment writes have failed must therefore pass a *trial*, which is a real write in each of its stores.
+//!
+//! A drive's *marker* is the file that identifies it. Each probe first checks the marker, which reveals a drive that
+//! was unmounted or swapped.
 
 mod counters;
 mod detector;
@@ -39,10 +42,11 @@ const COUNT_OFFSET: usize = 8;
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long [`Disk::confirm_working`] waits for the next probe.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a disk counts as being read in disk order after such a read. This exceeds the delay after which moved
-/// shards are deleted.
+/// How long a disk counts as being read in disk order after a *move* (the copying or rebuilding of a shard) has read it
+/// in that way. This exceeds the delay after which moved shards are deleted.
 const ORDERED_READ_MEMORY: Duration = Duration::from_secs(5);
-/// An operation that is cancelled after this long has been overtaken by a hedged read.
+/// An operation that is cancelled after this long counts as *abandoned*. That normally means that a read of another
+/// shard has answered first.
 const ABANDONED_AFTER: Duration = Duration::from_millis(900);
 /// After an operation is abandoned, reads prefer other drives for this long.
 const CONGESTION: Duration = Duration::from_millis(500);
@@ -121,7 +125,7 @@ pub enum IoSource {
     Metadata,
     /// The reads of shards for clients.
     Reads,
-    /// The reads of shards for the scrub and for moves. They take turns with the other sources.
+    /// The reads of shards for the scrub, repair, drains and rebalancing. They take turns with the other sources.
     Background,
 }
 
@@ -600,8 +604,8 @@ impl Disk {
     async fn keep_measuring(self: Arc<Disk>) {
         let mut first_device = None;
         while self.is_in_use() {
-            // A copy of the drive has the same marker, while the open files still belong to the original. Only the
-            // device number reveals such a swap.
+            // Detect a drive that was swapped for a copy of itself. The copy has the same marker, while the open files
+            // still belong to the original. Only the device number reveals such a swap.
             if let Some(size) = self.measure_size().await
                 && *first_device.get_or_insert(size.device) != size.device
                 && self.health.marker.get().is_some()

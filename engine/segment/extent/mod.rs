@@ -6,8 +6,10 @@
 //! allocated before use. Reservations take the best fit among the backed ranges.
 //!
 //! On btrfs, a hole frees no space until the whole allocation that contains it is unused. On that file system, free
-//! ranges therefore stay backed, and only the ends of files are cut off. Files that btrfs would not overwrite in place
-//! are *sealed*: they receive no new extents, so they empty over time.
+//! ranges therefore stay backed, and only the ends of files are cut off.
+//!
+//! A segment is *sealed* after a failed sync, or if btrfs would not overwrite its file in place. A sealed segment
+//! receives no new extents, so it empties over time.
 //!
 //! The free ranges of all segments are indexed together, and totals are kept current, so that the cost of an operation
 //! does not grow with the number of segments or extents.
@@ -330,7 +332,8 @@ impl Extents {
     }
 
     /// Seals a segment, so that nothing more is reserved or published in it. Extents that are already published remain.
-    /// This follows a failed sync, which may have lost any write since the last successful sync.
+    /// The usual reason is a failed sync, which may have lost any write since the last successful sync. Startup also
+    /// seals the files that use copy-on-write, and those that are too short for their extents.
     pub(super) fn seal(&mut self, id: u32) {
         crate::reach!("extent-segment-sealed");
         self.change(id, |segment| segment.sealed = true);

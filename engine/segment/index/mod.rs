@@ -2,7 +2,7 @@
 //!
 //! It consists of 64 hash tables with linear probing. An entry takes 32 bytes. Above its minimum size, a table has a
 //! load factor between 0.67 and 0.9, so an entry costs less than 48 bytes in total, even while tables grow (one at a
-//! time, by a quarter). Deletion shifts entries back, so there are no tombstones and look-ups stay short.
+//! time, by a quarter). Deletion shifts later entries back instead of leaving a marker, so look-ups stay short.
 //!
 //! All entries of a blob share one hash and lie in one probe run, so a single look-up by blob finds all its extents.
 //!
@@ -132,7 +132,7 @@ struct Table {
     used: usize,
 }
 
-/// The index of one core.
+/// The index of one store.
 pub struct Index {
     tables: Vec<Table>,
     /// Whether recovery is over. From then on, new entries are marked.

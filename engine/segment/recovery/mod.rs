@@ -352,8 +352,9 @@ pub fn decide(
             Some(next),
         ) => {
             crate::reach!("batch-damaged-before-a-later-one");
-            // Continue directly after this batch, because the search for a later batch skips any that has lost its
-            // first header.
+            // Continue directly after this batch, and not at the later batch that the search has found. The search
+            // recognises a batch only by its first header, so it may have skipped a batch whose first header is
+            // damaged.
             let next = if number > last_number {
                 next.min(offset + length)
             } else {

@@ -1,5 +1,5 @@
-//! The in-memory state of a core's segments (index, log segments, extents), and how each record changes it. The same
-//! rules apply to records that have just become durable and to records that are replayed at startup. No I/O.
+//! The in-memory state of a store (index, log segments, extents), and how each record changes it. The same rules apply
+//! to records that have just become durable and to records that are replayed at startup. No I/O.
 
 use std::collections::BTreeMap;
 
@@ -138,7 +138,8 @@ impl StoreState {
                 self.copy_done(entry.data_id);
                 let Moved::Blob(from) = moved else { return };
 
-                // The copy replaces its original only if the index still points to that original.
+                // Compaction's copy replaces its original only if the index still points to that original. If the index
+                // points elsewhere, the copy is a duplicate in `log`, which a later tombstone must cover.
                 match self.index.get(&key) {
                     Some(slot) if slot == from => {
                         self.index.relocate(&key, blob_slot(entry, log, length));

@@ -1,5 +1,6 @@
-//! Copies the footers of sealed logs into a few large files, called *summaries*, so that startup does not need a seek
-//! for each log.
+//! Copies the footers of sealed log segments into a few large files, called *summaries*, so that startup does not need
+//! a seek for each log segment. In this module, "a log" is one log segment, and "a copy" is the copy of one footer. The
+//! *span* of a summary is the range of ids in its file name.
 //!
 //! A summary is only a cache. The directory determines which logs exist, and a log without a valid copy is read from
 //! its own file. A summary may therefore be lost, damaged or out of date at any time, and no write waits for a summary.
@@ -41,7 +42,8 @@ use crate::format::{Class, LogSummary, Salt, decode_summary, encode_summary};
 use crate::io::{self, File, JoinHandle, timeout};
 use crate::limits::{DISK_TIMEOUT, FOOTER_PIECE_BYTES, FULL_SUMMARY_BYTES, LOG_SEGMENT_BYTES};
 
-/// A merge ends with the piece that fills its summary, and no footer is longer than its log.
+/// A limit for the length of a summary file. A merge stops after the input that fills its summary, and no footer is
+/// longer than its log segment.
 const MAX_SUMMARY_BYTES: u64 = 2 * (FULL_SUMMARY_BYTES + LOG_SEGMENT_BYTES);
 
 /// Supplies the copies of the footers during startup. It reads one summary ahead, so that the drive and the core work
@@ -149,7 +151,7 @@ impl Summariser {
     }
 
     /// Writes one summary if one is due, and removes the summaries that are no longer used. Returns whether a summary
-    /// was due. Only logs that a check of the files has seen can be summarised.
+    /// was due. A copy records the inode of its log, so a log is summarised only after [`FileWatch`] has seen its file.
     pub(super) async fn summarise_once(&self) -> Result<bool> {
         if !self.shared.config.allows_summaries.load(Ordering::Relaxed) || !self.may_summarise() {
             return Ok(false);

@@ -1,4 +1,4 @@
-//! Tracks which summary holds each sealed log, and chooses what to merge next. No I/O.
+//! Tracks which summary holds each sealed log segment ("log" for short), and chooses what to merge next. No I/O.
 //!
 //! The *live* bytes of a summary are those that describe logs which still exist. A summary is *full* if it has
 //! [`FULL_SUMMARY_BYTES`] of live bytes, and they make up at least half of it.
