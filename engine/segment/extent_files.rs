@@ -206,7 +206,12 @@ impl ExtentFiles {
                 Ok(()) => crate::reach!("hole-punched"),
                 Err(error) => {
                     crate::reach!("hole-not-punched");
-                    tracing::warn!(segment = range.segment, %error, "cannot return free space to the file system");
+                    tracing::warn!(
+                        directory = %self.shared.dir.display(),
+                        segment = range.segment,
+                        %error,
+                        "cannot return free space to the file system; no data is affected"
+                    );
                 }
             }
             // A range that can't be punched is still free.
@@ -257,7 +262,12 @@ impl ExtentFiles {
             match self.truncate(range).await {
                 Ok(()) => is_truncated = true,
                 Err(error) => {
-                    tracing::warn!(segment = range.segment, %error, "cannot return free space to the file system");
+                    tracing::warn!(
+                        directory = %self.shared.dir.display(),
+                        segment = range.segment,
+                        %error,
+                        "cannot return free space to the file system; no data is affected"
+                    );
                 }
             }
         }

@@ -211,7 +211,12 @@ impl LogWriter {
             }
             Err(error) => {
                 crate::reach!("batch-failed");
-                tracing::error!(core = shared.config.core, %error, "group commit to the log failed");
+                tracing::error!(
+                    directory = %shared.dir.display(),
+                    core = shared.config.core,
+                    %error,
+                    "cannot write a group commit to a log segment, so its writes fail"
+                );
 
                 let mut state = shared.state_mut();
                 for pending in &batch.pending {
@@ -365,7 +370,13 @@ impl LogWriter {
         let stage = match write_footer(&full, 0).await {
             Ok(()) => Stage::Sealed,
             Err(error) => {
-                tracing::warn!(core = shared.config.core, segment = full.id, %error, "cannot seal a log segment");
+                tracing::warn!(
+                    directory = %shared.dir.display(),
+                    core = shared.config.core,
+                    segment = full.id,
+                    %error,
+                    "cannot seal a log segment; no data is lost, and the next startup scans it"
+                );
                 Stage::Unsealed
             }
         };

@@ -253,7 +253,7 @@ impl MissingHeader {
                 %directory,
                 segment = self.salt.segment,
                 %error,
-                "cannot restore the header of a log segment"
+                "cannot restore the header of a log segment; the segment is still usable, but check the drive"
             );
         }
     }

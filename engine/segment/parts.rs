@@ -127,7 +127,11 @@ async fn check_files_loop(parts: Weak<Parts>) {
 
         let shared = &parts.shared;
         if let Err(error) = parts.check_files().await {
-            tracing::warn!(directory = %shared.dir.display(), %error, "cannot look for removed segment files");
+            tracing::warn!(
+                directory = %shared.dir.display(),
+                %error,
+                "cannot look for removed segment files; trying again later"
+            );
             continue;
         }
 

@@ -216,7 +216,7 @@ impl Preallocator {
             Ok(Ok(true)) | Err(_) => self.write_headers(prepared).await,
         };
         if let Err(error) = &refreshed {
-            tracing::warn!(path = %path.display(), %error, "cannot use an empty log segment");
+            tracing::warn!(path = %path.display(), %error, "cannot use an empty log segment; preparing another");
         }
         refreshed.is_ok()
     }
@@ -237,7 +237,12 @@ impl Preallocator {
         let task = async move {
             // If this fails, the next rotation retries and reports the error. Space reclaimed in the meantime may help.
             if let Err(error) = preallocator.prepare_ahead().await {
-                tracing::warn!(core = preallocator.shared.config.core, %error, "cannot prepare the next log segment");
+                tracing::warn!(
+                    directory = %preallocator.shared.dir.display(),
+                    core = preallocator.shared.config.core,
+                    %error,
+                    "cannot prepare the next log segment; trying again later"
+                );
                 preallocator.shared.reclaim.notify();
             }
         };

@@ -121,7 +121,7 @@ impl ReadBack {
                 directory = %self.shared.dir.display(),
                 segment = id,
                 %error,
-                "cannot read back a log segment"
+                "cannot read back a log segment to verify it; check the kernel log for disk errors"
             );
             if let Place::Records(records) = place {
                 self.retry(records);

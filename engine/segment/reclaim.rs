@@ -99,7 +99,12 @@ impl Reclaimer {
                     // Closing the store interrupts a compaction. The segment is compacted again after the next startup.
                     Err(_) if !shared.is_open() => break,
                     Err(error) => {
-                        tracing::warn!(core = shared.config.core, %error, "compaction failed and will be retried");
+                        tracing::warn!(
+                            directory = %shared.dir.display(),
+                            core = shared.config.core,
+                            %error,
+                            "cannot reclaim disk space; trying again later"
+                        );
                         failures += 1;
                         let retry_at = io::now() + RECLAIM_BACKOFF.pause(failures);
                         // Sleep in steps, so that a closed drive can be unmounted sooner.
@@ -152,7 +157,11 @@ impl Reclaimer {
                 Ok(()) => has_reclaimed = true,
                 // This was already logged when preparing a segment first failed for lack of space.
                 Err(Error::Full) => {}
-                Err(error) => tracing::warn!(%error, "cannot prepare the next log segment"),
+                Err(error) => tracing::warn!(
+                    directory = %self.shared.dir.display(),
+                    %error,
+                    "cannot prepare the next log segment; trying again later"
+                ),
             }
         }
 
@@ -244,7 +253,8 @@ impl Reclaimer {
                     directory = %self.shared.dir.display(),
                     segment = id,
                     %error,
-                    "cannot copy the records of a removed log segment yet; stopping the node loses them"
+                    "cannot copy the records of a removed log segment yet; stopping the node loses them, \
+                     so keep it running, and fix the cause (such as a full disk)"
                 );
                 result = Err(error);
             }

@@ -197,7 +197,11 @@ impl Store {
             // as an orphan.
             let data_ids: BTreeSet<DataId> = items.iter().map(|item| item.blob.data_id).collect();
             if let Err(error) = self.delete(&data_ids.into_iter().collect::<Vec<_>>()).await {
-                tracing::warn!(%error, "cannot delete a shard whose sync failed; it will be collected as an orphan");
+                tracing::warn!(
+                    directory = %shared.dir.display(),
+                    %error,
+                    "cannot delete a shard whose sync failed; it will be collected as an orphan"
+                );
                 self.note_orphans();
             }
         }

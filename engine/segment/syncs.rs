@@ -144,7 +144,13 @@ impl ExtentSyncs {
         };
 
         if let Err(error) = synced {
-            tracing::error!(core = self.shared.config.core, segment, %error, "cannot sync an extent segment");
+            tracing::error!(
+                directory = %self.shared.dir.display(),
+                core = self.shared.config.core,
+                segment,
+                %error,
+                "cannot sync an extent segment, so its unfinished writes fail; check the drive"
+            );
             self.shared.state_mut().extents.seal(segment);
             return Err(Error::io("sync an extent", &error));
         }

@@ -752,7 +752,11 @@ impl Disk {
             let result = self.track(IoSource::Probe, write).await;
 
             if !was_failing && let Err(error) = &result {
-                tracing::warn!(path = %path.display(), %error, "cannot write the disk probe");
+                tracing::warn!(
+                    path = %path.display(),
+                    %error,
+                    "cannot write the file that tests the disk; check the drive"
+                );
             }
             was_failing = result.is_err();
             if !result.as_ref().is_err_and(is_fault) {
