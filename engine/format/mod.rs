@@ -21,7 +21,7 @@ mod header;
 mod segment_header;
 mod summary;
 
-pub use body::{Publish, Tombstone, decode_tombstones, encode_tombstones};
+pub use body::{Publish, TOMBSTONE_BYTES, Tombstone, decode_tombstones, encode_tombstones};
 pub use footer::{
     ENTRY_BYTES, EntryKind, FooterTrailer, SegmentEntry, TRAILER_BYTES, decode_entries,
     encode_entries,

@@ -112,7 +112,7 @@ pub(super) struct LogWriter {
     preallocator: Rc<Preallocator>,
     summariser: Rc<Summariser>,
     /// Whether the writer seals the active segment before it exits.
-    is_closing: Cell<bool>,
+    seals_on_exit: Cell<bool>,
     /// Set when the writer has exited.
     ended: Outcome<()>,
     #[cfg(test)]
@@ -133,7 +133,7 @@ impl LogWriter {
             read_back: read_back.clone(),
             preallocator: preallocator.clone(),
             summariser: summariser.clone(),
-            is_closing: Cell::new(false),
+            seals_on_exit: Cell::new(false),
             ended: Outcome::default(),
             #[cfg(test)]
             fail: Cell::new(None),
@@ -142,7 +142,7 @@ impl LogWriter {
 
     /// Sets whether the writer seals the active segment before it exits.
     pub(super) fn set_seal_on_exit(&self, should_seal: bool) {
-        self.is_closing.set(should_seal);
+        self.seals_on_exit.set(should_seal);
     }
 
     /// Waits until [`LogWriter::run`] has returned.
@@ -175,7 +175,7 @@ impl LogWriter {
         }
 
         if let Some(active) = active
-            && self.is_closing.get()
+            && self.seals_on_exit.get()
         {
             self.close_log(&active).await;
         }

@@ -115,6 +115,7 @@ pub(super) struct LogTotals {
     pub(super) needed_bytes: u64,
 }
 
+/// The bytes that one tombstone takes in a log segment.
 const TOMBSTONE_COST: u64 = 24;
 
 impl Logs {

@@ -70,7 +70,7 @@ pub(super) struct Preallocator {
     /// Held while a segment is prepared or handed to the writer.
     busy: Semaphore,
     /// Whether the last attempt to prepare a segment failed for lack of space.
-    starved: Cell<bool>,
+    was_out_of_space: Cell<bool>,
     /// Whether the last full segment was written in large batches.
     has_large_batches: Cell<bool>,
     /// The next sync of the directory after a segment was retired fails.
@@ -86,7 +86,7 @@ impl Preallocator {
             ready: RefCell::new(None),
             free: RefCell::default(),
             busy: Semaphore::new(1),
-            starved: Cell::new(false),
+            was_out_of_space: Cell::new(false),
             has_large_batches: Cell::new(false),
             #[cfg(test)]
             fail_dir_sync: Cell::new(false),
@@ -121,8 +121,8 @@ impl Preallocator {
     }
 
     /// Whether there is no space for the next segment. Deletes then have only the rest of the active segment.
-    pub(super) fn is_starved(&self) -> bool {
-        self.starved.get() && !self.has_spare()
+    pub(super) fn is_out_of_space(&self) -> bool {
+        self.was_out_of_space.get() && !self.has_spare()
     }
 
     /// Takes the segment that is ready. If the caller drops the segment, the next startup finds it again.
@@ -286,11 +286,11 @@ impl Preallocator {
             if let Some(shorter) = self.reuse_free_file(min_bytes).await? {
                 return Ok(shorter);
             }
-            self.starved.set(true);
+            self.was_out_of_space.set(true);
             crate::reach!("no-space-for-a-log-segment");
             return Err(Error::Full);
         };
-        self.starved.set(false);
+        self.was_out_of_space.set(false);
 
         // All remaining free files are too short for the log at its present size, so remove them.
         self.shrink_pool(0).await?;
@@ -315,7 +315,7 @@ impl Preallocator {
     async fn reuse_free_file(&self, min_bytes: u64) -> Result<Option<PreparedSegment>> {
         while let Some(free) = self.take_longest(min_bytes) {
             let path = self.shared.dir.join(file_name(Role::Free, free.id));
-            self.starved.set(false);
+            self.was_out_of_space.set(false);
             crate::reach!("free-segment-reused");
 
             let file = match open_free_file(&path, |length| length == free.length).await {

@@ -39,14 +39,17 @@ const LOW_SPACE_COMPACT_PERCENT: u64 = 90;
 const MOVING_COMPACT_PERCENT: u64 = 1;
 /// The number of free log segments that are kept while disk space is low. Deletes and compaction need them.
 const LOW_SPACE_FREE_SEGMENTS: usize = 2;
+/// While disk space is low, a compaction may fill only half of the space that is left in the active log segment. The
+/// other half stays available for deletes.
+const ACTIVE_ROOM_DIVISOR: u64 = 2;
 /// How often the reclaimer checks for work without being notified.
 const RECLAIM_EVERY: Duration = Duration::from_secs(1);
 /// The pause after a failed pass.
 const RECLAIM_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(64));
 /// How long a shutdown waits until every vanished log segment can be rescued, and how often it tries. The writer must
 /// first stop appending to the segment.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
-const LEAVE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const SHUTDOWN_RESCUE_TIMEOUT: Duration = Duration::from_secs(5);
+const SHUTDOWN_RESCUE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Reclaims the space of one store.
 pub(super) struct Reclaimer {
@@ -152,7 +155,7 @@ impl Reclaimer {
             self.shared.config.disk.measure().await;
         }
 
-        if self.preallocator.is_starved() {
+        if self.preallocator.is_out_of_space() {
             match self.preallocator.prepare_ahead().await {
                 Ok(()) => has_reclaimed = true,
                 // This was already logged when preparing a segment first failed for lack of space.
@@ -198,8 +201,13 @@ impl Reclaimer {
                 .logs
                 .get(id)
                 .is_some_and(|log| log.stage == Stage::Damaged);
-            is_waiting
-                && (state.logs.needed_bytes(id) == 0 || (due_at <= io::now() && may_read(id)))
+            if !is_waiting {
+                return false;
+            }
+
+            // A segment without needed records is freed without being read, so it need not wait.
+            let is_unneeded = state.logs.needed_bytes(id) == 0;
+            is_unneeded || (due_at <= io::now() && may_read(id))
         });
         chosen.map(|(id, _)| id)
     }
@@ -210,7 +218,8 @@ impl Reclaimer {
     fn has_room_to_compact(&self, id: u32) -> bool {
         let logs = &self.shared.state().logs;
         let room_for_logs = self.preallocator.room_for_logs();
-        logs.needed_bytes(id) <= room_for_logs.max(logs.active_room() / 2)
+        let room_in_active = logs.active_room() / ACTIVE_ROOM_DIVISOR;
+        logs.needed_bytes(id) <= room_for_logs.max(room_in_active)
     }
 
     /// Retires the dead log segments that have no readers. Returns whether there were any.
@@ -294,8 +303,8 @@ impl Reclaimer {
     pub(super) async fn rescue_before_shutdown(&self) -> Result<()> {
         let began = io::now();
         while self.watch.has_unsaved_logs() {
-            let is_last_attempt = began.elapsed() > LEAVE_TIMEOUT;
-            io::sleep(LEAVE_POLL_INTERVAL).await;
+            let is_last_attempt = began.elapsed() > SHUTDOWN_RESCUE_TIMEOUT;
+            io::sleep(SHUTDOWN_RESCUE_INTERVAL).await;
             let _reclaiming = self.reclaiming.acquire(1).await;
             self.rescue_vanished_logs().await?;
             if is_last_attempt && self.watch.has_unsaved_logs() {

@@ -21,13 +21,16 @@ use super::stats::Stats;
 use crate::drives::Disk;
 use crate::error::{Corrupt, Error, Result};
 use crate::format::{
-    BlobHeader, Class, EntryKind, Publish, RecordKind, SegmentEntry, Tombstone, UNIT_BYTES,
-    encode_tombstones,
+    BlobHeader, Class, EntryKind, Publish, RecordKind, SegmentEntry, TOMBSTONE_BYTES, Tombstone,
+    UNIT_BYTES, encode_tombstones,
 };
 use crate::ids::DataId;
 use crate::io;
 use crate::limits::{EXTENT_BYTES, MAX_DELETES_PER_RECORD, MAX_PUBLISH, MAX_RECORD_BODY_BYTES};
 use crate::placement::group::BlobCount;
+
+/// An upper bound on the bytes that a delete record takes in addition to its tombstones, for its header and padding.
+const DELETE_OVERHEAD_BYTES: usize = 128;
 
 /// A handle to one store. It is cheap to clone, and stays on the core that owns the store.
 #[derive(Clone)]
@@ -338,7 +341,8 @@ impl Store {
         for chunk in ids.chunks(MAX_DELETES_PER_RECORD) {
             // First acquire queue space for the largest possible record. Once blobs are removed from the index, the
             // record must be queued without an `await` in between.
-            let room = shared.queue.room.acquire(chunk.len() * 24 + 128).await;
+            let max_bytes = chunk.len() * TOMBSTONE_BYTES + DELETE_OVERHEAD_BYTES;
+            let room = shared.queue.room.acquire(max_bytes).await;
             if shared.queue.is_closed() {
                 return Err(Error::Closed);
             }
@@ -515,7 +519,7 @@ impl Store {
     /// available for deletes. It also does if there is a free segment beyond the one that is kept for deletes.
     fn has_room_in_log(&self, bytes: u64) -> bool {
         let preallocator = &self.parts.preallocator;
-        (self.shared().has_room(bytes) && !preallocator.is_starved())
+        (self.shared().has_room(bytes) && !preallocator.is_out_of_space())
             || preallocator.free_files() >= 2
     }
 

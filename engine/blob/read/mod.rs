@@ -46,6 +46,8 @@ use crate::shard::{BlobRef, Hold, Holder, LocalDrive, LocatedShard, ShardReader,
 
 /// While memory is plentiful, a piece has [`PIECE_BLOCKS`] for each of up to this many data shards.
 const PIECE_SHARDS_MAX: usize = 4;
+/// The maximum number of read-ahead tasks that are started for each piece that the client consumes.
+const NEW_READS_PER_PIECE: usize = 3;
 
 /// Reads one range of one blob from front to back.
 pub struct BlobReader {
@@ -456,8 +458,8 @@ impl BlobReader {
         self.widen_window();
 
         // The read-ahead grows only as the client consumes pieces, so that a client that stalls early holds little
-        // memory. It starts with one piece. After that, up to three reads start for each piece that is consumed.
-        let new_reads = if is_first { 1 } else { 3 };
+        // memory. It starts with one piece.
+        let new_reads = if is_first { 1 } else { NEW_READS_PER_PIECE };
         for _ in 0..new_reads {
             let from = self
                 .ahead

@@ -607,8 +607,8 @@ fn a_segment_whose_retirement_failed_is_retired_later_and_holds_up_no_other() {
     });
 }
 
-/// Regression: the `starved` flag stayed set after a segment became available. While the next segment was not prepared
-/// yet, new blobs were refused on a disk with plenty of room.
+/// Regression: the `was_out_of_space` flag stayed set after a segment became available. While the next segment was not
+/// prepared yet, new blobs were refused on a disk with plenty of room.
 #[test]
 fn the_pool_is_not_starved_once_a_segment_was_available() {
     run(async |data| {
@@ -626,13 +626,13 @@ fn the_pool_is_not_starved_once_a_segment_was_available() {
             .await
             .expect("one is prepared");
         while preallocator.take_prepared(0).await.is_ok() {}
-        assert!(preallocator.is_starved());
+        assert!(preallocator.is_out_of_space());
         preallocator
             .retire(taken.id, taken.length)
             .await
             .expect("retire");
         preallocator.take_prepared(0).await.expect("the free one");
-        assert!(!preallocator.is_starved());
+        assert!(!preallocator.is_out_of_space());
         store.shutdown().await;
     });
 }
