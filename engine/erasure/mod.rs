@@ -45,14 +45,14 @@ impl Position {
 
 /// How the blocks of one blob are distributed over its shards and stripes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Layout {
+pub struct StripeLayout {
     /// The numbers of data and parity shards.
     pub profile: Profile,
     /// Payload bytes of the blob.
     pub size: u64,
 }
 
-impl Layout {
+impl StripeLayout {
     /// Returns the number of stripes, which is also the number of blocks in each parity shard and in the first data
     /// shard.
     pub fn stripes(&self) -> u64 {
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn the_diagram_in_the_module_comment_is_correct() {
-        let layout = Layout {
+        let layout = StripeLayout {
             profile: Profile { k: 2, m: 1 },
             size: 5 * BLOCK_PAYLOAD_BYTES as u64,
         };
@@ -116,7 +116,7 @@ mod tests {
     #[test]
     fn parity_is_as_long_as_the_longest_block_of_its_stripe() {
         let payloads = |profile: Profile, size| {
-            let layout = Layout { profile, size };
+            let layout = StripeLayout { profile, size };
             (0..profile.shards())
                 .map(|shard| layout.shard_payload(shard as u8))
                 .collect::<Vec<_>>()
@@ -133,7 +133,7 @@ mod tests {
     proptest! {
         #[test]
         fn the_data_shards_hold_the_payload(nodes in 1usize..9, size in 0u64..20_000_000) {
-            let layout = Layout { profile: Profile::for_nodes(nodes), size };
+            let layout = StripeLayout { profile: Profile::for_nodes(nodes), size };
             let blocks = (0..block_count(size)).map(|block| {
                 let position = Position::of_block(layout.profile, block);
                 assert_eq!(layout.payload(position), payload_of_block(size, block));

@@ -2,7 +2,7 @@
 
 use smallvec::SmallVec;
 
-use super::{Layout, Position, rebuild};
+use super::{Position, StripeLayout, rebuild};
 use crate::crypto::Tag;
 use crate::error::{Error, Result};
 use crate::frame::{BlockId, Content, close_block};
@@ -19,7 +19,7 @@ const INLINE_K: usize = 4;
 /// # Errors
 /// Returns [`Error::NotFound`] if there are fewer than k sources, and otherwise the errors of [`rebuild`].
 pub fn restore_block(
-    layout: Layout,
+    layout: StripeLayout,
     data_id: DataId,
     lost: Position,
     sources: &[(u8, Content<'_>)],

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::buf::Buf;
-use crate::erasure::{Layout, Position, REED_SOLOMON};
+use crate::erasure::{Position, REED_SOLOMON, StripeLayout};
 use crate::format::BlobHeader;
 use crate::frame::{BlockId, block_count, block_len, framed_len};
 use crate::ids::DataId;
@@ -49,8 +49,8 @@ impl BlobRef {
     }
 
     /// Returns how the blob's blocks are distributed over its shards.
-    pub(crate) fn layout(&self) -> Layout {
-        Layout {
+    pub(crate) fn layout(&self) -> StripeLayout {
+        StripeLayout {
             profile: self.profile,
             size: self.size,
         }
@@ -145,7 +145,7 @@ pub struct SmallShard {
 impl SmallShard {
     /// Describes the `framed` blocks of one shard of the blob with this header.
     pub(crate) fn of(blob: BlobHeader, shard: u8, framed: Buf) -> SmallShard {
-        let layout = Layout {
+        let layout = StripeLayout {
             profile: Profile {
                 k: blob.k,
                 m: blob.m,

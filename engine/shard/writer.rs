@@ -19,7 +19,7 @@ use super::{LocalDrive, ReservedSpace, deadline};
 use crate::budget::{BudgetHolder, BudgetPermit};
 use crate::buf::Buf;
 use crate::drives::IoSource;
-use crate::erasure::Layout;
+use crate::erasure::StripeLayout;
 use crate::error::{Error, Result};
 use crate::format::BlobHeader;
 use crate::frame::framed_len;
@@ -319,7 +319,7 @@ impl LocalWriter {
             k: blob.k,
             m: blob.m,
         };
-        let layout = Layout {
+        let layout = StripeLayout {
             profile,
             size: blob.payload_bytes,
         };

@@ -41,7 +41,7 @@ use stripes::encode_stripes;
 use crate::budget::{Budget, BudgetHolder, BudgetPermit, Class as MemoryClass};
 use crate::buf::{Buf, StripedBuf};
 use crate::crypto::{Encryptor, Tag};
-use crate::erasure::{Layout, Position, REED_SOLOMON};
+use crate::erasure::{Position, REED_SOLOMON, StripeLayout};
 use crate::error::{Error, Result};
 use crate::format::BlobHeader;
 use crate::frame::{BlockId, block_len, close_block, framed_len};
@@ -236,7 +236,7 @@ impl BlobWriter {
             ..BlobHeader::default()
         };
         let shards = (0..).zip(placement.drives()).map(|(shard, drive)| {
-            let payload = size.map(|size| Layout { profile, size }.shard_payload(shard));
+            let payload = size.map(|size| StripeLayout { profile, size }.shard_payload(shard));
             ShardWriter::new(drive, partition, shard, payload.map(framed_len))
         });
         let hash = (plan != Plan::default()).then(|| store.hashes().open(plan));
@@ -574,7 +574,7 @@ impl BlobWriter {
             return appended.inspect_err(|error| self.note_failed_shard(0, error));
         }
 
-        let layout = Layout {
+        let layout = StripeLayout {
             profile: self.profile(),
             size: self.received,
         };

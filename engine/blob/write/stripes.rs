@@ -3,7 +3,7 @@
 use smallvec::SmallVec;
 
 use crate::buf::{Buf, StripedBuf};
-use crate::erasure::{Layout, Position, encode, restore_tag};
+use crate::erasure::{Position, StripeLayout, encode, restore_tag};
 use crate::error::Result;
 use crate::frame::{BlockId, block_len, close_block, tag_of};
 use crate::ids::DataId;
@@ -16,7 +16,7 @@ const INLINE_BLOCKS: usize = 4;
 /// Returns each shard's blocks for a run of stripes. The first `len` bytes of `framed` hold the data blocks, starting
 /// at stripe `first`. The size in `layout` is the number of bytes received so far.
 pub(super) fn encode_stripes(
-    layout: Layout,
+    layout: StripeLayout,
     id: DataId,
     first: u64,
     framed: StripedBuf,

@@ -9,7 +9,7 @@ use super::*;
 use crate::blob::read::read_to_vec;
 use crate::blob::write::BlobWriter;
 use crate::drives::DiskFault;
-use crate::erasure::{Layout, REED_SOLOMON};
+use crate::erasure::{REED_SOLOMON, StripeLayout};
 use crate::frame::frame;
 use crate::hash::Plan;
 use crate::ids::DataId;
@@ -178,7 +178,7 @@ impl Fuzzer {
             _ => {
                 let k = 1 + self.below(4);
                 let size = 2 * size + SMALL_BLOB_BYTES as u64;
-                let layout = Layout {
+                let layout = StripeLayout {
                     profile: Profile { k: k as u8, m: 1 },
                     size,
                 };

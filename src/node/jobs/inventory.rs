@@ -34,7 +34,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine::drives::{Mismatch, UnconfirmedShard};
-use engine::erasure::Layout;
+use engine::erasure::StripeLayout;
 use engine::ids::{DataId, Origin};
 use engine::io::{Instant, now};
 use engine::placement::group::{BlobCount, Group};
@@ -527,7 +527,7 @@ async fn mark_entries(
         let index = entry.group.drives.iter().position(|id| *id == drive.id())?;
         let blob = entry.blob();
         // A blob of a few blocks leaves some shards empty.
-        let layout = Layout {
+        let layout = StripeLayout {
             profile: blob.profile,
             size: blob.size,
         };

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use engine::erasure::Layout;
+use engine::erasure::StripeLayout;
 use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::{DriveId, Profile};
 use raft::state::key::{RowKey, decode};
@@ -54,7 +54,7 @@ fn shard_bytes(blob: &BlobRecord, index: usize) -> u64 {
         k: blob.k as u8,
         m: blob.m as u8,
     };
-    Layout {
+    StripeLayout {
         profile,
         size: blob.size,
     }

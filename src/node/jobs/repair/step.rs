@@ -7,7 +7,7 @@ use engine::blob::read::BlobReader;
 use engine::blob::rebuild::{Reads, Target, rebuild_shard};
 use engine::blob::write::BlobWriter;
 use engine::drives::{Integrity, UnconfirmedShard};
-use engine::erasure::Layout;
+use engine::erasure::StripeLayout;
 use engine::frame::framed_len;
 use engine::hash::Plan;
 use engine::io::now;
@@ -30,7 +30,7 @@ const CHARGE_BYTES_MIN: usize = 1024;
 
 /// The stored size of one shard, bytes.
 fn shard_bytes(blob: &BlobRef, index: u8) -> u64 {
-    let layout = Layout {
+    let layout = StripeLayout {
         profile: blob.profile,
         size: blob.size,
     };
