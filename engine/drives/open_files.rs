@@ -11,12 +11,12 @@ use std::sync::{Arc, PoisonError};
 
 use crossbeam::sync::{ShardedLock, ShardedLockReadGuard, ShardedLockWriteGuard};
 
-use crate::format::Class;
+use crate::format::SegmentClass;
 use crate::io::File;
 use crate::limits::DEFAULT_OPEN_FILES;
 
 /// Identifies a segment of a drive by its store, its class and its id.
-pub(crate) type SegmentKey = (usize, Class, u32);
+pub(crate) type SegmentKey = (usize, SegmentClass, u32);
 
 /// The open segment files of one drive.
 pub struct OpenFiles {

@@ -37,7 +37,7 @@ pub const UNIT_BYTES: u64 = 8;
 
 /// Whether a segment is a log segment or an extent segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Class {
+pub enum SegmentClass {
     /// Holds small shards, delete records and publish records.
     Log,
     /// Holds the extents of large shards.

@@ -28,8 +28,8 @@ use super::state::{blob_slot, entry_of, key_of, slot_offset};
 use super::vanished::FileWatch;
 use crate::error::{Corrupt, Error, Result};
 use crate::format::{
-    BlobHeader, Class, EntryKind, HEADER_BYTES, PAGE_BYTES, Publish, RecordHeader, RecordKind,
-    Salt, SegmentEntry, Tombstone, encode_tombstones, record_bytes,
+    BlobHeader, EntryKind, HEADER_BYTES, PAGE_BYTES, Publish, RecordHeader, RecordKind, Salt,
+    SegmentClass, SegmentEntry, Tombstone, encode_tombstones, record_bytes,
 };
 use crate::frame::{BlockId, verify_block};
 use crate::io::{self, File};
@@ -194,7 +194,7 @@ impl Compactor {
         if let Some(file) = self.watch.unsaved_file(id) {
             return Ok(file);
         }
-        match self.shared.segment_file(Class::Log, id).await {
+        match self.shared.segment_file(SegmentClass::Log, id).await {
             // Treat a missing file as damage. Otherwise this segment would be chosen for compaction again and again.
             Err(Error::Io {
                 kind: std::io::ErrorKind::NotFound,

@@ -11,11 +11,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use super::extent::Reservation;
-use super::names::Role;
+use super::names::FileRole;
 use super::shared::SharedStore;
 use super::syncs::ExtentSyncs;
 use crate::error::{Error, Result};
-use crate::format::Class;
+use crate::format::SegmentClass;
 use crate::io::{self, Fallback, File, Semaphore, SpaceReuse};
 
 /// Creates, grows and shrinks the files of one store's extent segments.
@@ -73,7 +73,10 @@ impl ExtentFiles {
         let shared = &self.shared;
         let sparse = shared.state_mut().extents.take_sparse(min_bytes, step);
         if let Some(range) = sparse {
-            let backed = match shared.segment_file(Class::Extent, range.segment).await {
+            let backed = match shared
+                .segment_file(SegmentClass::Extent, range.segment)
+                .await
+            {
                 Ok(file) => self.allocate_range(&file, range.offset, range.length).await,
                 Err(error) => Err(error),
             };
@@ -95,7 +98,7 @@ impl ExtentFiles {
                 (
                     id,
                     file_bytes,
-                    shared.segment_file(Class::Extent, id).await?,
+                    shared.segment_file(SegmentClass::Extent, id).await?,
                 )
             }
             None => {
@@ -145,7 +148,7 @@ impl ExtentFiles {
         let shared = &self.shared;
         let failed = |error| Error::io("create an extent segment", &error);
         let file = shared
-            .create_empty_file(Role::Extent, id)
+            .create_empty_file(FileRole::Extent, id)
             .await
             .map_err(failed)?;
         if file.space_reuse().await.map_err(failed)? == SpaceReuse::OverwriteOnly {
@@ -161,7 +164,7 @@ impl ExtentFiles {
         let file = Arc::new(file);
         shared
             .files
-            .insert((shared.config.core, Class::Extent, id), file.clone());
+            .insert((shared.config.core, SegmentClass::Extent, id), file.clone());
         Ok(file)
     }
 
@@ -230,7 +233,7 @@ impl ExtentFiles {
     async fn punch_hole(&self, range: Reservation) -> Result<()> {
         let file = self
             .shared
-            .segment_file(Class::Extent, range.segment)
+            .segment_file(SegmentClass::Extent, range.segment)
             .await?;
         file.punch_hole(range.offset, range.length)
             .await
@@ -243,7 +246,7 @@ impl ExtentFiles {
 
         let file = self
             .shared
-            .segment_file(Class::Extent, range.segment)
+            .segment_file(SegmentClass::Extent, range.segment)
             .await?;
         file.truncate(range.offset)
             .await

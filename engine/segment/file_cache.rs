@@ -13,7 +13,7 @@ use super::names::segment_path;
 use crate::buf::Buf;
 use crate::drives::{OpenFiles, SegmentKey};
 use crate::error::{Corrupt, Error, IoOperation, Result};
-use crate::format::Class;
+use crate::format::SegmentClass;
 use crate::io::{self, File};
 
 /// Opens the segment files of a drive. Ids are never reused, so a handle never shows another segment's bytes to a
@@ -43,7 +43,7 @@ impl Files {
     ///
     /// # Errors
     /// Returns [`Error::Io`] if the file cannot be opened, and [`Error::Busy`] after [`Files::close`].
-    pub async fn get(&self, core: usize, class: Class, segment: u32) -> Result<Arc<File>> {
+    pub async fn get(&self, core: usize, class: SegmentClass, segment: u32) -> Result<Arc<File>> {
         if self.is_closed.get() {
             return Err(Error::Busy("a drive is closed"));
         }
@@ -76,7 +76,7 @@ impl Files {
     }
 
     /// Drops a handle. The file closes when its last user drops it.
-    pub fn forget(&self, core: usize, class: Class, segment: u32) {
+    pub fn forget(&self, core: usize, class: SegmentClass, segment: u32) {
         self.open.remove((core, class, segment));
     }
 
@@ -131,7 +131,7 @@ mod tests {
         let data = directory.path();
         io::create_dir_all(&core_dir(data, 1)).unwrap();
         for segment in 0..10 {
-            std::fs::write(segment_path(data, 1, Class::Log, segment), b"").unwrap();
+            std::fs::write(segment_path(data, 1, SegmentClass::Log, segment), b"").unwrap();
         }
         io::block_on(test(data)).unwrap();
     }
@@ -141,19 +141,19 @@ mod tests {
         with_segments(async |data| {
             let first = Files::new(data);
             let second = Files::sharing(data, first.open.clone());
-            let opened = first.get(1, Class::Log, 0).await.unwrap();
-            let shared = second.get(1, Class::Log, 0).await.unwrap();
+            let opened = first.get(1, SegmentClass::Log, 0).await.unwrap();
+            let shared = second.get(1, SegmentClass::Log, 0).await.unwrap();
             assert!(Arc::ptr_eq(&opened, &shared));
 
             first.open.set_limit(4);
             for segment in 0..10 {
-                second.get(1, Class::Log, segment).await.unwrap();
+                second.get(1, SegmentClass::Log, segment).await.unwrap();
             }
             assert_eq!(first.open.count(), 4);
 
             first.close();
-            second.get(1, Class::Log, 0).await.unwrap();
-            assert!(first.get(1, Class::Log, 0).await.is_err());
+            second.get(1, SegmentClass::Log, 0).await.unwrap();
+            assert!(first.get(1, SegmentClass::Log, 0).await.is_err());
             second.close();
             assert_eq!(first.open.count(), 0);
         });

@@ -1,12 +1,12 @@
 //! The location of a stored extent or small shard.
 
-use crate::format::Class;
+use crate::format::SegmentClass;
 
 /// The location of one extent of a shard (a small blob has one extent). Any core of the node may read it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Location {
     /// Whether the bytes are in a log segment or in an extent segment.
-    pub class: Class,
+    pub class: SegmentClass,
     /// Id of the segment. Ids are never reused, so a file handle that is cached under an id stays valid.
     pub segment: u32,
     /// Offset of the first block, in bytes. It is a multiple of 4096 in an extent segment, and of 8 in a log segment.

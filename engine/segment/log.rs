@@ -31,7 +31,7 @@ use super::summary::Summariser;
 use super::vanished::FileWatch;
 use crate::buf::Buf;
 use crate::error::{Error, Result};
-use crate::format::{Class, FooterTrailer, PAGE_BYTES, Salt, SegmentEntry, encode_entries};
+use crate::format::{FooterTrailer, PAGE_BYTES, Salt, SegmentClass, SegmentEntry, encode_entries};
 use crate::hash::crc32c;
 use crate::io::{self, File};
 use crate::limits::FOOTER_PIECE_BYTES;
@@ -347,7 +347,7 @@ impl LogWriter {
             Stage::Active,
         );
         shared.files.insert(
-            (shared.config.core, Class::Log, prepared.id),
+            (shared.config.core, SegmentClass::Log, prepared.id),
             prepared.file.clone(),
         );
         let next = active.insert(ActiveSegment::new(prepared));
@@ -442,7 +442,7 @@ impl LogWriter {
         self.summariser.forget(log.id);
 
         self.shared.files.insert(
-            (self.shared.config.core, Class::Log, log.id),
+            (self.shared.config.core, SegmentClass::Log, log.id),
             log.file.clone(),
         );
         self.watch.set_active(log.id, &log.file);

@@ -100,7 +100,7 @@ pub use recovery::{Damage, Report};
 pub use stats::Stats;
 pub use store::{PublishItem, Store};
 
-pub use crate::format::Class;
+pub use crate::format::SegmentClass;
 
 #[cfg(test)]
 mod tests;

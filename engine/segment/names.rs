@@ -2,22 +2,22 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::format::Class;
+use crate::format::SegmentClass;
 
 /// The role of a file in a store's directory, which the prefix of its name shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Role {
+pub(super) enum FileRole {
     Log,
     Extent,
     Free,
     New,
 }
 
-const PREFIXES: [(Role, &str); 4] = [
-    (Role::Log, "log-"),
-    (Role::Extent, "extent-"),
-    (Role::Free, "free-"),
-    (Role::New, "new-"),
+const PREFIXES: [(FileRole, &str); 4] = [
+    (FileRole::Log, "log-"),
+    (FileRole::Extent, "extent-"),
+    (FileRole::Free, "free-"),
+    (FileRole::New, "new-"),
 ];
 
 /// Returns the directory of the store with the number `core`.
@@ -26,15 +26,15 @@ pub fn core_dir(data_dir: &Path, core: usize) -> PathBuf {
 }
 
 /// Returns the path of a segment.
-pub fn segment_path(data_dir: &Path, core: usize, class: Class, segment: u32) -> PathBuf {
+pub fn segment_path(data_dir: &Path, core: usize, class: SegmentClass, segment: u32) -> PathBuf {
     let role = match class {
-        Class::Log => Role::Log,
-        Class::Extent => Role::Extent,
+        SegmentClass::Log => FileRole::Log,
+        SegmentClass::Extent => FileRole::Extent,
     };
     core_dir(data_dir, core).join(file_name(role, segment))
 }
 
-pub(super) fn file_name(role: Role, segment: u32) -> String {
+pub(super) fn file_name(role: FileRole, segment: u32) -> String {
     let prefix = PREFIXES
         .iter()
         .find(|(prefix_role, _)| *prefix_role == role)
@@ -42,7 +42,7 @@ pub(super) fn file_name(role: Role, segment: u32) -> String {
     format!("{prefix}{segment:08x}.seg")
 }
 
-pub(super) fn parse(path: &Path) -> Option<(Role, u32)> {
+pub(super) fn parse(path: &Path) -> Option<(FileRole, u32)> {
     let stem = path.file_name()?.to_str()?.strip_suffix(".seg")?;
     PREFIXES
         .iter()
@@ -85,7 +85,12 @@ mod tests {
 
     #[test]
     fn names_parse_back_and_foreign_files_are_ignored() {
-        for role in [Role::Log, Role::Extent, Role::Free, Role::New] {
+        for role in [
+            FileRole::Log,
+            FileRole::Extent,
+            FileRole::Free,
+            FileRole::New,
+        ] {
             assert_eq!(
                 parse(Path::new(&file_name(role, 0xbeef))),
                 Some((role, 0xbeef))

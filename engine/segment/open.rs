@@ -54,7 +54,7 @@ use super::identity::{Identity, MISPLACED, identify, salt_at_end};
 use super::load::{load_batches, scan};
 use super::log::ActiveSegment;
 use super::log_usage::Stage;
-use super::names::{self, Role, Span, core_dir, file_name};
+use super::names::{self, FileRole, Span, core_dir, file_name};
 use super::parts::Parts;
 use super::prepare::{FreeFile, PreparedSegment, open_free_file};
 use super::recovery::{Damage, Report};
@@ -63,7 +63,7 @@ use super::state::{StoreState, slot_offset};
 use super::summary::{Summaries, SummaryReader};
 use crate::drives::{Disk, StoreUsage};
 use crate::error::{Corrupt, Error, Result, busy};
-use crate::format::{Class, LogSummary, PAGE_BYTES, Salt, SegmentEntry};
+use crate::format::{LogSummary, PAGE_BYTES, Salt, SegmentClass, SegmentEntry};
 use crate::io::{self, File, SpaceReuse};
 
 /// Entries replayed at a time. The core serves requests in between.
@@ -86,7 +86,7 @@ fn ignore_read_only_error(result: std::io::Result<()>) -> Result<()> {
 pub(super) async fn open(config: Config) -> Result<(Rc<Parts>, Option<ActiveSegment>)> {
     config.disk.note_opening_step();
     let dir = core_dir(&config.data_dir, config.core);
-    let mut files: BTreeMap<Role, Vec<u32>> = BTreeMap::new();
+    let mut files: BTreeMap<FileRole, Vec<u32>> = BTreeMap::new();
     let paths = io::list_or_create_dir(&dir)
         .await
         .map_err(|error| open_error(&error))?;
@@ -103,14 +103,20 @@ pub(super) async fn open(config: Config) -> Result<(Rc<Parts>, Option<ActiveSegm
     let next_id = files.values().flatten().max().map_or(1, |id| id + 1);
     let next_id = next_id.max(first_writable.unwrap_or(0));
 
-    let mut take_ids = |role: Role| files.remove(&role).unwrap_or_default();
-    for id in take_ids(Role::New) {
+    let mut take_ids = |role: FileRole| files.remove(&role).unwrap_or_default();
+    for id in take_ids(FileRole::New) {
         crate::reach!("unfilled-segment-removed");
-        ignore_read_only_error(io::remove_file(&dir.join(file_name(Role::New, id))).await)?;
+        ignore_read_only_error(io::remove_file(&dir.join(file_name(FileRole::New, id))).await)?;
     }
 
     let mut state = StoreState::default();
-    load_extents(&config, &dir, &take_ids(Role::Extent), &mut state.extents).await?;
+    load_extents(
+        &config,
+        &dir,
+        &take_ids(FileRole::Extent),
+        &mut state.extents,
+    )
+    .await?;
     let report = Report::default();
     let mut replay = Replay {
         config: &config,
@@ -123,7 +129,7 @@ pub(super) async fn open(config: Config) -> Result<(Rc<Parts>, Option<ActiveSegm
         missing_headers: Vec::new(),
         newest: 0,
     };
-    replay.replay_logs(take_ids(Role::Log), spans).await?;
+    replay.replay_logs(take_ids(FileRole::Log), spans).await?;
 
     let Replay {
         mut state,
@@ -148,7 +154,7 @@ pub(super) async fn open(config: Config) -> Result<(Rc<Parts>, Option<ActiveSegm
 
     let shared = SharedStore::new(config.clone(), dir.clone(), next_id, state, report);
     let parts = Rc::new(Parts::new(shared, summaries));
-    for id in take_ids(Role::Free) {
+    for id in take_ids(FileRole::Free) {
         adopt_free(&parts, id).await?;
     }
 
@@ -194,7 +200,7 @@ async fn load_extents(
     extents: &mut Extents,
 ) -> Result<()> {
     for &id in ids {
-        let file = File::open(&dir.join(file_name(Role::Extent, id)))
+        let file = File::open(&dir.join(file_name(FileRole::Extent, id)))
             .await
             .map_err(|error| open_error(&error))?;
         let length = file.len().await.map_err(|error| open_error(&error))?;
@@ -211,7 +217,7 @@ async fn load_extents(
             SpaceReuse::PunchOnly => extents.seal(id),
         }
 
-        let key = (config.core, Class::Extent, id);
+        let key = (config.core, SegmentClass::Extent, id);
         config.open_files.insert(key, Arc::new(file));
         config.disk.note_opening_step();
     }
@@ -219,7 +225,7 @@ async fn load_extents(
 }
 
 async fn adopt_free(parts: &Parts, id: u32) -> Result<()> {
-    let path = parts.shared.dir.join(file_name(Role::Free, id));
+    let path = parts.shared.dir.join(file_name(FileRole::Free, id));
     let opened = open_free_file(&path, |length| parts.preallocator.is_log_length(length)).await;
     if let Ok(Some((_, length))) = opened {
         crate::reach!("free-segment-found-at-open");
@@ -349,7 +355,7 @@ impl Replay<'_> {
     }
 
     async fn replay_log(&mut self, id: u32) -> Result<()> {
-        let path = self.dir.join(file_name(Role::Log, id));
+        let path = self.dir.join(file_name(FileRole::Log, id));
         let file = Arc::new(
             File::open(&path)
                 .await
@@ -391,7 +397,7 @@ impl Replay<'_> {
 
         self.replay_entries(id, &loaded.entries).await;
         if !loaded.entries.is_empty() {
-            let key = (self.config.core, Class::Log, id);
+            let key = (self.config.core, SegmentClass::Log, id);
             self.config.open_files.insert(key, file.clone());
         }
 

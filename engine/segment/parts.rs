@@ -3,17 +3,17 @@
 //! Each part owns its state, and refers only to parts in earlier rows. All of them use [`SharedStore`].
 //! [`crate::segment`] defines the terms.
 //!
-//! | part             | duty                                                  | uses                                           |
-//! |------------------|-------------------------------------------------------|------------------------------------------------|
-//! | [`FileWatch`]    | finds segment files that were removed or replaced     |                                                |
-//! | [`ReadBack`]     | finds logs that were truncated or overwritten         | the watch                                      |
-//! | [`Preallocator`] | prepares empty log segments, and recycles dead ones   | the watch                                      |
-//! | [`Summariser`]   | copies the footers of sealed logs into summaries      | the watch                                      |
-//! | [`LogWriter`]    | appends batches to the log, and seals full segments   | all of the above                               |
-//! | [`ExtentSyncs`]  | shares the syncs of an extent segment among writers   |                                                |
-//! | [`ExtentFiles`]  | grows and shrinks the files of extent segments        | the syncs                                      |
-//! | [`Trials`]       | tests whether a failed drive can be written again     | the syncs                                      |
-//! | [`Reclaimer`]    | compacts, rescues and retires logs, and punches holes | watch, preallocator, summariser, extent files  |
+//! | part               | duty                                                | uses                                          |
+//! |--------------------|-----------------------------------------------------|-----------------------------------------------|
+//! | [`FileWatch`]      | finds segment files that were removed or replaced   |                                               |
+//! | [`ReadBack`]       | finds logs that were truncated or overwritten       | the watch                                     |
+//! | [`Preallocator`]   | prepares empty log segments, and recycles dead ones | the watch                                     |
+//! | [`Summariser`]     | copies the footers of sealed logs into summaries    | the watch                                     |
+//! | [`LogWriter`]      | appends batches to the log, and seals full segments | all of the above                              |
+//! | [`ExtentSyncs`]    | shares the syncs of an extent segment among writers |                                               |
+//! | [`ExtentFiles`]    | grows and shrinks the files of extent segments      | the syncs                                     |
+//! | [`Trials`]         | tests whether a failed drive can be written again   | the syncs                                     |
+//! | [`SpaceReclaimer`] | compacts, rescues and retires logs; punches holes   | watch, preallocator, summariser, extent files |
 
 use std::cell::Cell;
 use std::rc::{Rc, Weak};
@@ -22,7 +22,7 @@ use super::extent_files::ExtentFiles;
 use super::log::{ActiveSegment, LogWriter};
 use super::prepare::Preallocator;
 use super::read_back::ReadBack;
-use super::reclaim::Reclaimer;
+use super::reclaim::SpaceReclaimer;
 use super::shared::SharedStore;
 use super::summary::{Summaries, Summariser};
 use super::syncs::ExtentSyncs;
@@ -43,7 +43,7 @@ pub(super) struct Parts {
     pub(super) syncs: Rc<ExtentSyncs>,
     pub(super) extent_files: Rc<ExtentFiles>,
     pub(super) trials: Trials,
-    pub(super) reclaimer: Reclaimer,
+    pub(super) reclaimer: SpaceReclaimer,
     /// Held while the files are checked.
     checking: Semaphore,
     /// The number of pins of locations.
@@ -63,7 +63,8 @@ impl Parts {
         let syncs = Rc::new(ExtentSyncs::new(&shared));
         let extent_files = Rc::new(ExtentFiles::new(&shared, &syncs));
         let trials = Trials::new(&shared, &syncs);
-        let reclaimer = Reclaimer::new(&shared, &watch, &preallocator, &summariser, &extent_files);
+        let reclaimer =
+            SpaceReclaimer::new(&shared, &watch, &preallocator, &summariser, &extent_files);
 
         Parts {
             shared,

@@ -20,12 +20,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::names::{Role, file_name};
+use super::names::{FileRole, file_name};
 use super::shared::{SharedStore, remove_unfinished};
 use super::vanished::FileWatch;
 use crate::buf::Buf;
 use crate::error::{Error, Result, busy};
-use crate::format::{Class, PAGE_BYTES, Salt, SegmentHeader};
+use crate::format::{PAGE_BYTES, Salt, SegmentClass, SegmentHeader};
 use crate::io::{self, Fallback, File, Semaphore};
 use crate::limits::{FIRST_GROWTH_BYTES, LARGE_BATCH_BYTES, ZERO_FILL_BYTES};
 
@@ -187,7 +187,7 @@ impl Preallocator {
         if let Some(prepared) = self.take_ready() {
             // Check the segment before using it. It may have waited for days, and the periodic check of the files does
             // not cover it.
-            let path = self.shared.dir.join(file_name(Role::Log, prepared.id));
+            let path = self.shared.dir.join(file_name(FileRole::Log, prepared.id));
             if prepared.length >= min_bytes {
                 if self.refresh(&prepared, &path).await {
                     return Ok(prepared);
@@ -299,13 +299,13 @@ impl Preallocator {
         growth.settle().await;
         match filled {
             Ok(file) => self
-                .init_segment(file, Role::New, file_id, length)
+                .init_segment(file, FileRole::New, file_id, length)
                 .await
                 .map_err(|error| prepare_error(&error)),
             Err(error) => {
                 crate::reach!("filling-a-segment-failed");
                 // The likely reason is lack of space: remove the partial file.
-                remove_unfinished(&self.shared.dir.join(file_name(Role::New, file_id))).await;
+                remove_unfinished(&self.shared.dir.join(file_name(FileRole::New, file_id))).await;
                 Err(prepare_error(&error))
             }
         }
@@ -314,7 +314,7 @@ impl Preallocator {
     /// Turns a free file into a segment, if there is a free file of at least `min_bytes`.
     async fn reuse_free_file(&self, min_bytes: u64) -> Result<Option<PreparedSegment>> {
         while let Some(free) = self.take_longest(min_bytes) {
-            let path = self.shared.dir.join(file_name(Role::Free, free.id));
+            let path = self.shared.dir.join(file_name(FileRole::Free, free.id));
             self.was_out_of_space.set(false);
             crate::reach!("free-segment-reused");
 
@@ -332,7 +332,7 @@ impl Preallocator {
             };
 
             let prepared = self
-                .init_segment(file, Role::Free, free.id, free.length)
+                .init_segment(file, FileRole::Free, free.id, free.length)
                 .await;
             return prepared.map(Some).map_err(|error| prepare_error(&error));
         }
@@ -344,7 +344,10 @@ impl Preallocator {
     /// Writing the zeros saves an update of the file system's journal in each later sync, but means that every byte is
     /// written twice. That pays off only if batches are small, so for large batches the file is only allocated.
     async fn create_file(&self, file_id: u32, length: u64) -> std::io::Result<File> {
-        let file = self.shared.create_empty_file(Role::New, file_id).await?;
+        let file = self
+            .shared
+            .create_empty_file(FileRole::New, file_id)
+            .await?;
         if self.has_large_batches.get() && !Fallback::NoPreallocation.is_enabled() {
             crate::reach!("log-segment-only-allocated");
             self.shared.track(file.allocate(0, length)).await?;
@@ -369,7 +372,7 @@ impl Preallocator {
     async fn init_segment(
         &self,
         file: File,
-        role: Role,
+        role: FileRole,
         file_id: u32,
         length: u64,
     ) -> std::io::Result<PreparedSegment> {
@@ -384,7 +387,7 @@ impl Preallocator {
 
         // The headers must be durable before the rename, so that a crash cannot leave a `log-` file without them.
         let old_path = self.shared.dir.join(file_name(role, file_id));
-        let path = self.shared.dir.join(file_name(Role::Log, prepared.id));
+        let path = self.shared.dir.join(file_name(FileRole::Log, prepared.id));
         let named = async {
             self.write_headers(&prepared).await?;
             io::rename(&old_path, &path).await?;
@@ -435,10 +438,10 @@ impl Preallocator {
     /// Turns a dead log segment into a free file, or removes it if there are enough free files. After an error, this
     /// method may be called again.
     pub(super) async fn retire(&self, id: u32, length: u64) -> Result<()> {
-        debug_assert!(self.shared.is_dead((Class::Log, id)));
+        debug_assert!(self.shared.is_dead((SegmentClass::Log, id)));
 
-        let path = self.shared.dir.join(file_name(Role::Log, id));
-        let free = self.shared.dir.join(file_name(Role::Free, id));
+        let path = self.shared.dir.join(file_name(FileRole::Log, id));
+        let free = self.shared.dir.join(file_name(FileRole::Free, id));
 
         // Keep the file for reuse only if it has a suitable length, has neither vanished nor been damaged, and there
         // are too few free files. A file that has replaced a vanished segment may have any length, or be a hard link to
@@ -485,7 +488,7 @@ impl Preallocator {
             && let Some(FreeFile { id, .. }) = self.take_shortest()
         {
             crate::reach!("free-segment-removed");
-            let path = self.shared.dir.join(file_name(Role::Free, id));
+            let path = self.shared.dir.join(file_name(FileRole::Free, id));
             if let Err(error) = io::remove_file(&path).await
                 && error.kind() != ErrorKind::NotFound
             {

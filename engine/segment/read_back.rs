@@ -20,7 +20,8 @@ use super::shared::SharedStore;
 use super::vanished::FileWatch;
 use crate::error::{Error, Result};
 use crate::format::{
-    Class, EntryKind, FooterTrailer, HEADER_BYTES, PAGE_BYTES, RecordHeader, Salt, SegmentEntry,
+    EntryKind, FooterTrailer, HEADER_BYTES, PAGE_BYTES, RecordHeader, Salt, SegmentClass,
+    SegmentEntry,
 };
 use crate::io::{File, random_u64};
 
@@ -110,12 +111,12 @@ impl ReadBack {
 
     async fn check_place(&self, id: u32, place: Place<'_>) {
         let checked = match self.read_place(id, place).await {
-            Err(Error::Corrupt(_)) => self.watch.note_vanished(Class::Log, id).await,
+            Err(Error::Corrupt(_)) => self.watch.note_vanished(SegmentClass::Log, id).await,
             read => read,
         };
 
         if let Err(error) = &checked
-            && !self.shared.is_dead((Class::Log, id))
+            && !self.shared.is_dead((SegmentClass::Log, id))
         {
             tracing::warn!(
                 directory = %self.shared.dir.display(),
@@ -165,12 +166,12 @@ impl ReadBack {
             return Ok(());
         }
 
-        let file = match self.watch.open_file(Class::Log, id) {
+        let file = match self.watch.open_file(SegmentClass::Log, id) {
             Some(file) => file,
             // Do not add the handle to the table of open files. The segment may be retired in the meantime, and the
             // handle would then keep its file open.
             None => {
-                let path = self.shared.segment_path(Class::Log, id);
+                let path = self.shared.segment_path(SegmentClass::Log, id);
                 let opened = File::open(&path).await;
                 Arc::new(opened.map_err(|error| Error::io("open a log segment", &error))?)
             }

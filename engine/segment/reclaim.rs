@@ -1,4 +1,4 @@
-//! [`Reclaimer`] decides when and where a store frees space.
+//! [`SpaceReclaimer`] decides when and where a store frees space.
 //!
 //! One *pass* has these steps:
 //!
@@ -27,7 +27,7 @@ use super::summary::Summariser;
 use super::vanished::FileWatch;
 use crate::backoff::Backoff;
 use crate::error::{Error, Result};
-use crate::format::Class;
+use crate::format::SegmentClass;
 use crate::io::{self, Semaphore};
 
 /// A log segment is compacted when less than this share of it is live.
@@ -52,7 +52,7 @@ const SHUTDOWN_RESCUE_TIMEOUT: Duration = Duration::from_secs(5);
 const SHUTDOWN_RESCUE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Reclaims the space of one store.
-pub(super) struct Reclaimer {
+pub(super) struct SpaceReclaimer {
     shared: Rc<SharedStore>,
     watch: Rc<FileWatch>,
     preallocator: Rc<Preallocator>,
@@ -63,15 +63,15 @@ pub(super) struct Reclaimer {
     reclaiming: Semaphore,
 }
 
-impl Reclaimer {
+impl SpaceReclaimer {
     pub(super) fn new(
         shared: &Rc<SharedStore>,
         watch: &Rc<FileWatch>,
         preallocator: &Rc<Preallocator>,
         summariser: &Rc<Summariser>,
         extent_files: &Rc<ExtentFiles>,
-    ) -> Reclaimer {
-        Reclaimer {
+    ) -> SpaceReclaimer {
+        SpaceReclaimer {
             shared: shared.clone(),
             watch: watch.clone(),
             preallocator: preallocator.clone(),
@@ -236,7 +236,7 @@ impl Reclaimer {
             let retired = self.preallocator.retire(id, length).await;
             self.shared
                 .files
-                .forget(self.shared.config.core, Class::Log, id);
+                .forget(self.shared.config.core, SegmentClass::Log, id);
             match retired {
                 Ok(()) => {
                     self.shared.state_mut().logs.remove(id);
@@ -293,7 +293,7 @@ impl Reclaimer {
         // which small shards are lost.
         if self.shared.stage_of(id) == Some(Stage::Damaged) {
             self.compactor.republish_extents(id).await?;
-            self.watch.give_up(Class::Log, id);
+            self.watch.give_up(SegmentClass::Log, id);
         }
         self.watch.end_rescue(id);
         Ok(())

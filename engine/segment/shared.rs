@@ -15,14 +15,14 @@ use std::sync::Arc;
 use super::config::Config;
 use super::file_cache::Files;
 use super::log_usage::Stage;
-use super::names::{Role, file_name, segment_path};
+use super::names::{FileRole, file_name, segment_path};
 use super::queue::CommitQueue;
 use super::recovery::{Damage, Report};
 use super::state::StoreState;
 use super::stats::Counters;
 use crate::drives::{IoSource, StoreUsage};
 use crate::error::Result;
-use crate::format::Class;
+use crate::format::SegmentClass;
 use crate::io::{self, Event, File, Semaphore};
 use crate::limits::FIRST_GROWTH_BYTES;
 
@@ -92,8 +92,8 @@ impl SharedStore {
     }
 
     /// Whether the store itself is about to remove this segment's file, or has already removed it.
-    pub(super) fn is_dead(&self, (class, id): (Class, u32)) -> bool {
-        class == Class::Log && matches!(self.stage_of(id), None | Some(Stage::Dead))
+    pub(super) fn is_dead(&self, (class, id): (SegmentClass, u32)) -> bool {
+        class == SegmentClass::Log && matches!(self.stage_of(id), None | Some(Stage::Dead))
     }
 
     /// Whether the store may still change its files. It may not if its drive is missing, because the path may lead to
@@ -131,21 +131,21 @@ impl SharedStore {
     }
 
     /// Returns the path of one of this store's segments.
-    pub(super) fn segment_path(&self, class: Class, id: u32) -> PathBuf {
+    pub(super) fn segment_path(&self, class: SegmentClass, id: u32) -> PathBuf {
         segment_path(&self.config.data_dir, self.config.core, class, id)
     }
 
     /// Returns the handle of one of this store's segments.
     pub(super) fn segment_file(
         &self,
-        class: Class,
+        class: SegmentClass,
         id: u32,
     ) -> impl Future<Output = Result<Arc<File>>> {
         self.files.get(self.config.core, class, id)
     }
 
     /// Creates a segment's file, whose blocks will be overwritten in place.
-    pub(super) async fn create_empty_file(&self, role: Role, id: u32) -> std::io::Result<File> {
+    pub(super) async fn create_empty_file(&self, role: FileRole, id: u32) -> std::io::Result<File> {
         let path = self.dir.join(file_name(role, id));
         self.track(File::create(&path)).await
     }

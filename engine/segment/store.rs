@@ -21,8 +21,8 @@ use super::stats::Stats;
 use crate::drives::Disk;
 use crate::error::{Corrupt, Error, Result};
 use crate::format::{
-    BlobHeader, Class, EntryKind, Publish, RecordKind, SegmentEntry, TOMBSTONE_BYTES, Tombstone,
-    UNIT_BYTES, encode_tombstones,
+    BlobHeader, EntryKind, Publish, RecordKind, SegmentClass, SegmentEntry, TOMBSTONE_BYTES,
+    Tombstone, UNIT_BYTES, encode_tombstones,
 };
 use crate::ids::DataId;
 use crate::io;
@@ -292,8 +292,8 @@ impl Store {
         let mut state = self.shared().state_mut();
         for (index, location) in locations.iter().enumerate() {
             let is_pinned = match location.class {
-                Class::Log => state.logs.pin(location.segment),
-                Class::Extent => state.extents.pin(location.segment, location.offset),
+                SegmentClass::Log => state.logs.pin(location.segment),
+                SegmentClass::Extent => state.extents.pin(location.segment, location.offset),
             };
             if !is_pinned {
                 drop(state);
@@ -316,13 +316,13 @@ impl Store {
         let mut state = self.shared().state_mut();
         for location in locations {
             match location.class {
-                Class::Log => {
+                SegmentClass::Log => {
                     if state.logs.unpin(location.segment) {
                         crate::reach!("dead-log-released-by-its-last-reader");
                         self.shared().reclaim.notify();
                     }
                 }
-                Class::Extent => state.extents.unpin(location.segment, location.offset),
+                SegmentClass::Extent => state.extents.unpin(location.segment, location.offset),
             }
         }
     }
@@ -647,9 +647,9 @@ impl Store {
 
 fn location(extent: u16, slot: IndexSlot) -> Location {
     let class = if slot.in_extent {
-        Class::Extent
+        SegmentClass::Extent
     } else {
-        Class::Log
+        SegmentClass::Log
     };
 
     let offset = slot_offset(slot);

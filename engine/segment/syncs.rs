@@ -21,7 +21,7 @@ use std::rc::Rc;
 use super::batch::Outcome;
 use super::shared::SharedStore;
 use crate::error::{Error, Result};
-use crate::format::Class;
+use crate::format::SegmentClass;
 
 /// The outcome of one sync.
 pub(super) type Round = Rc<Outcome<()>>;
@@ -133,7 +133,10 @@ impl ExtentSyncs {
         crate::reach!("extent-sync-refused-after-one-that-failed", sealed.is_err());
         sealed?;
 
-        let file = self.shared.segment_file(Class::Extent, segment).await?;
+        let file = self
+            .shared
+            .segment_file(SegmentClass::Extent, segment)
+            .await?;
         self.shared.counters.borrow_mut().extent_syncs += 1;
         let synced = self.shared.track(file.sync_data()).await;
         #[cfg(test)]

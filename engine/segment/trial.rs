@@ -12,7 +12,7 @@ use super::shared::SharedStore;
 use super::syncs::ExtentSyncs;
 use crate::buf::Buf;
 use crate::error::{Corrupt, Error, Result};
-use crate::format::Class;
+use crate::format::SegmentClass;
 use crate::io::{self, ALIGNMENT};
 
 /// The number of different pages that consecutive failing trials use.
@@ -55,7 +55,7 @@ impl Trials {
     async fn write_and_compare(&self, reservation: Reservation) -> Result<()> {
         let shared = &self.shared;
         let file = shared
-            .segment_file(Class::Extent, reservation.segment)
+            .segment_file(SegmentClass::Extent, reservation.segment)
             .await?;
 
         let mut page = Buf::with_capacity(ALIGNMENT);

@@ -29,14 +29,14 @@ use std::rc::Rc;
 use std::sync::{Arc, Weak};
 
 use super::log_usage::Stage;
-use super::names::{self, Role};
+use super::names::{self, FileRole};
 use super::shared::SharedStore;
 use crate::error::{Error, Result};
-use crate::format::Class;
+use crate::format::SegmentClass;
 use crate::io::{self, File};
 
 /// The inode numbers of the segment files in a directory.
-pub(super) type Listing = BTreeMap<(Class, u32), u64>;
+pub(super) type Listing = BTreeMap<(SegmentClass, u32), u64>;
 
 /// The file to which a segment's name led when a check last saw it change.
 #[derive(Clone)]
@@ -50,7 +50,7 @@ struct SeenInode {
 /// Tracks the files behind the segments of one store.
 pub(super) struct FileWatch {
     shared: Rc<SharedStore>,
-    sightings: RefCell<BTreeMap<(Class, u32), SeenInode>>,
+    sightings: RefCell<BTreeMap<(SegmentClass, u32), SeenInode>>,
     /// The id and the handle of the active log. The table of open files may have evicted that handle.
     active_log: RefCell<(u32, Weak<File>)>,
     /// The logs whose files have vanished, until they are retired.
@@ -82,7 +82,10 @@ impl FileWatch {
 
     /// Returns the inode number that a log's name led to at the last check.
     pub(super) fn inode_of_log(&self, log: u32) -> Option<u64> {
-        self.sightings.borrow().get(&(Class::Log, log))?.inode
+        self.sightings
+            .borrow()
+            .get(&(SegmentClass::Log, log))?
+            .inode
     }
 
     pub(super) fn has_unsaved_logs(&self) -> bool {
@@ -97,7 +100,9 @@ impl FileWatch {
     /// Forgets a log that was retired.
     pub(super) fn forget(&self, log: u32) {
         debug_assert_eq!(self.shared.stage_of(log), None);
-        self.sightings.borrow_mut().remove(&(Class::Log, log));
+        self.sightings
+            .borrow_mut()
+            .remove(&(SegmentClass::Log, log));
         self.vanished_logs.borrow_mut().remove(&log);
     }
 
@@ -126,7 +131,8 @@ impl FileWatch {
         let listing = list_segments(&self.shared.dir).await?;
         for segment @ (class, id) in self.segments() {
             let inode = listing.get(&segment).copied();
-            let is_reported = class == Class::Extent && self.shared.state().extents.is_missing(id);
+            let is_reported =
+                class == SegmentClass::Extent && self.shared.state().extents.is_missing(id);
             if inode.is_some() || is_reported {
                 self.note_sighting(segment, inode, self.open_file(class, id));
             }
@@ -172,7 +178,12 @@ impl FileWatch {
         Ok(())
     }
 
-    fn note_sighting(&self, segment: (Class, u32), inode: Option<u64>, file: Option<Arc<File>>) {
+    fn note_sighting(
+        &self,
+        segment: (SegmentClass, u32),
+        inode: Option<u64>,
+        file: Option<Arc<File>>,
+    ) {
         if !self.shared.is_dead(segment) {
             let file = file.as_ref().map(Arc::downgrade).unwrap_or_default();
             self.sightings
@@ -181,16 +192,16 @@ impl FileWatch {
         }
     }
 
-    fn segments(&self) -> Vec<(Class, u32)> {
+    fn segments(&self) -> Vec<(SegmentClass, u32)> {
         let state = self.shared.state();
-        let logs = state.logs.iter().map(|(id, _)| (Class::Log, id));
-        let extents = state.extents.ids().map(|id| (Class::Extent, id));
+        let logs = state.logs.iter().map(|(id, _)| (SegmentClass::Log, id));
+        let extents = state.extents.ids().map(|id| (SegmentClass::Extent, id));
         logs.chain(extents).collect()
     }
 
-    pub(super) fn open_file(&self, class: Class, id: u32) -> Option<Arc<File>> {
+    pub(super) fn open_file(&self, class: SegmentClass, id: u32) -> Option<Arc<File>> {
         let (active_id, active_file) = &*self.active_log.borrow();
-        if (class, id) == (Class::Log, *active_id)
+        if (class, id) == (SegmentClass::Log, *active_id)
             && let Some(file) = active_file.upgrade()
         {
             return Some(file);
@@ -200,12 +211,12 @@ impl FileWatch {
         config.open_files.get((config.core, class, id))
     }
 
-    async fn is_in_place(&self, file: &File, class: Class, id: u32) -> Result<bool> {
+    async fn is_in_place(&self, file: &File, class: SegmentClass, id: u32) -> Result<bool> {
         let path = self.shared.segment_path(class, id);
         file.is_at(&path).await.map_err(|error| check_error(&error))
     }
 
-    pub(super) async fn note_vanished(&self, class: Class, id: u32) -> Result<()> {
+    pub(super) async fn note_vanished(&self, class: SegmentClass, id: u32) -> Result<()> {
         // Do nothing if the drive was unmounted. A rescue would write to the directory that has taken the drive's
         // place.
         let is_mounted = self.shared.config.disk.is_mounted().await;
@@ -216,7 +227,7 @@ impl FileWatch {
 
         let path = self.shared.segment_path(class, id);
         let path = path.display();
-        if class == Class::Extent {
+        if class == SegmentClass::Extent {
             self.shared.state_mut().extents.set_missing(id);
             self.give_up(class, id);
             tracing::error!(%path, "a segment file was removed or replaced; checking the drive for lost shards");
@@ -236,7 +247,7 @@ impl FileWatch {
     }
 
     /// Closes a file, so that reads open whichever file is now at its path, and requests an inventory.
-    pub(super) fn give_up(&self, class: Class, id: u32) {
+    pub(super) fn give_up(&self, class: SegmentClass, id: u32) {
         self.shared.files.forget(self.shared.config.core, class, id);
         self.shared.config.disk.note_lost_file();
     }
@@ -255,8 +266,8 @@ pub(super) async fn list_segments(dir: &Path) -> Result<Listing> {
     let mut listing = Listing::new();
     for (name, inode) in entries {
         let segment = match names::parse(&name) {
-            Some((Role::Log, id)) => (Class::Log, id),
-            Some((Role::Extent, id)) => (Class::Extent, id),
+            Some((FileRole::Log, id)) => (SegmentClass::Log, id),
+            Some((FileRole::Extent, id)) => (SegmentClass::Extent, id),
             _ => continue,
         };
         listing.insert(segment, inode);

@@ -13,7 +13,7 @@ use super::{Hold, LocatedShard, ReservedSpace, SmallBlob, SmallShard, deadline};
 use crate::error::{Error, Result};
 use crate::ids::DataId;
 use crate::io;
-use crate::segment::{Class, Config, Location, PublishItem, Store};
+use crate::segment::{Config, Location, PublishItem, SegmentClass, Store};
 use crate::transport::mesh::Replier;
 
 /// How often an idle core releases the leases that were dropped.
@@ -279,7 +279,7 @@ impl Home {
         let should_pin = hold == Hold::All
             || locations
                 .iter()
-                .any(|location| location.class == Class::Extent);
+                .any(|location| location.class == SegmentClass::Extent);
         if should_pin && !self.0.store.pin(&locations) {
             return Err(Error::NotFound);
         }

@@ -115,7 +115,7 @@ impl LastPage {
     /// Only the pages of a log are used, because they never change.
     fn bytes_from(&self, store: usize, range: Location) -> &[u8] {
         let is_usable = (store, range.class, range.segment)
-            == (self.store, segment::Class::Log, self.segment)
+            == (self.store, segment::SegmentClass::Log, self.segment)
             && self.read_at.elapsed() < Self::LIFETIME;
         if !is_usable {
             return &[];
@@ -252,7 +252,7 @@ impl LocalDrive {
             (buf, start) = (joined, 0);
         }
 
-        let is_log = span.range.class == segment::Class::Log;
+        let is_log = span.range.class == segment::SegmentClass::Log;
         self.state().last_page.set(is_log.then(|| LastPage {
             store,
             segment: span.range.segment,
@@ -517,7 +517,7 @@ mod tests {
     #[test]
     fn a_span_skips_no_page_and_has_a_limit() {
         let at = |offset, length| Location {
-            class: segment::Class::Log,
+            class: segment::SegmentClass::Log,
             segment: 1,
             offset,
             length,

@@ -29,7 +29,7 @@ use crate::limits::{
     BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, MAX_EXTENTS, PIECE_BLOCKS, WRITES_IN_FLIGHT,
 };
 use crate::placement::{Partition, Profile};
-use crate::segment::Class;
+use crate::segment::SegmentClass;
 
 /// The sender exceeded the shard length that it declared.
 const EXCEEDS_DECLARED: Error = Error::Invalid("the shard exceeds its declared length");
@@ -152,7 +152,7 @@ impl LocalWriter {
                 .files()
                 .get(
                     reserved_space.store,
-                    Class::Extent,
+                    SegmentClass::Extent,
                     reserved_space.at.segment,
                 )
                 .await?;

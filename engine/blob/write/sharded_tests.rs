@@ -395,7 +395,7 @@ fn a_small_shard_takes_one_sync_and_is_rebuilt_into_a_log() {
                 let (holder, _) = rebuilt.expect("rebuilt");
                 assert_eq!(
                     location(&holder, blob, index).await.class,
-                    segment::Class::Log
+                    segment::SegmentClass::Log
                 );
                 let verdict = verify_shard(&spare, &holder, blob, index).await;
                 assert!(matches!(verdict, Ok(Verdict::Intact(_))), "{verdict:?}");
@@ -411,11 +411,11 @@ fn a_small_shard_takes_one_sync_and_is_rebuilt_into_a_log() {
 fn the_size_of_the_shards_decides_where_they_are_stored() {
     on_nodes(6, async |profile, stores, _| {
         let cases = [
-            (512 << 10, true, segment::Class::Log),
-            (600 << 10, true, segment::Class::Extent),
-            (200_000, false, segment::Class::Log),
+            (512 << 10, true, segment::SegmentClass::Log),
+            (600 << 10, true, segment::SegmentClass::Extent),
+            (200_000, false, segment::SegmentClass::Log),
             // The first stripe has left before the end is known.
-            (300_000, false, segment::Class::Extent),
+            (300_000, false, segment::SegmentClass::Extent),
         ];
         for (id, (length, is_known, class)) in (1..).zip(cases) {
             let payload = pattern(length);

@@ -33,12 +33,12 @@ pub(super) use plan::Summaries;
 use super::config::Config;
 use super::load::load_sealed;
 use super::log_usage::{LogSegment, Stage};
-use super::names::{Role, Span, core_dir, file_name};
+use super::names::{FileRole, Span, core_dir, file_name};
 use super::shared::{SharedStore, remove_unfinished};
 use super::vanished::{FileWatch, Listing, list_segments};
 use crate::buf::Buf;
 use crate::error::{Corrupt, Error, Result};
-use crate::format::{Class, LogSummary, Salt, decode_summary, encode_summary};
+use crate::format::{LogSummary, Salt, SegmentClass, decode_summary, encode_summary};
 use crate::io::{self, File, JoinHandle, timeout};
 use crate::limits::{DISK_TIMEOUT, FOOTER_PIECE_BYTES, FULL_SUMMARY_BYTES, LOG_SEGMENT_BYTES};
 
@@ -93,7 +93,7 @@ impl<'a> SummaryReader<'a> {
             summaries.add_file(span, total_bytes(&copies));
             for copy in copies {
                 let id = copy.salt.segment;
-                if self.listing.get(&(Class::Log, id)) == Some(&copy.inode) {
+                if self.listing.get(&(SegmentClass::Log, id)) == Some(&copy.inode) {
                     self.copies.insert(id, (span, copy));
                 }
             }
@@ -238,7 +238,7 @@ impl Summariser {
             segment: id,
             reuse_nonce,
         };
-        let path = self.shared.segment_path(Class::Log, id);
+        let path = self.shared.segment_path(SegmentClass::Log, id);
         let loaded = match File::open(&path).await {
             Ok(file) => load_sealed(&file, salt, length).await,
             Err(error) => Err(Error::io("open a log segment", &error)),
@@ -253,7 +253,7 @@ impl Summariser {
             })),
             Err(error @ Error::DiskStalled) => Err(error),
             Err(error) => {
-                if !self.shared.is_dead((Class::Log, id)) {
+                if !self.shared.is_dead((SegmentClass::Log, id)) {
                     tracing::warn!(
                         path = %path.display(),
                         %error,
@@ -289,9 +289,9 @@ impl Summariser {
 
         let id = self.shared.take_id();
         debug_assert!(span.last < id);
-        let path = self.shared.dir.join(file_name(Role::New, id));
+        let path = self.shared.dir.join(file_name(FileRole::New, id));
         let write = async {
-            let file = self.shared.create_empty_file(Role::New, id).await?;
+            let file = self.shared.create_empty_file(FileRole::New, id).await?;
             // Allocate the whole file first, so that it stays contiguous while the log grows beside it.
             self.shared.track(file.allocate(0, length)).await?;
 

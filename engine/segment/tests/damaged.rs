@@ -11,7 +11,7 @@ fn log_of(store: &Store, n: u64) -> u32 {
 }
 
 fn log_path(data: &Path, log: u32) -> PathBuf {
-    segment_path(data, 3, Class::Log, log)
+    segment_path(data, 3, SegmentClass::Log, log)
 }
 
 /// Stores blobs with the numbers from `first` on, until the active log is full. Returns the numbers in that log.
@@ -40,7 +40,7 @@ async fn open_with_sparse_log(data: &Path) -> (Store, Location) {
 }
 
 async fn corrupt(data: &Path, log: u32, offset: u64) {
-    overwrite(data, Class::Log, log, offset, b"rot").await;
+    overwrite(data, SegmentClass::Log, log, offset, b"rot").await;
 }
 
 /// Lets the pause before the next compaction of each damaged log pass.
@@ -167,7 +167,7 @@ async fn open_with_unreadable_tombstone(data: &Path) -> (Store, u32, Vec<u8>) {
     delete(&store, filler.chain([spilled])).await;
 
     let intact = std::fs::read(log_path(data, log)).expect("reads");
-    overwrite(data, Class::Log, log, 0, &vec![0; intact.len()]).await;
+    overwrite(data, SegmentClass::Log, log, 0, &vec![0; intact.len()]).await;
     (store, log, intact)
 }
 
@@ -179,7 +179,7 @@ fn a_tombstone_that_cannot_be_read_for_a_while_is_not_dropped() {
         reclaim_all(&store).await;
         assert_eq!(stage(&store, log), Some(Stage::Damaged));
 
-        overwrite(data, Class::Log, log, 0, &intact).await;
+        overwrite(data, SegmentClass::Log, log, 0, &intact).await;
         retry(&store).await;
         assert_eq!(stage(&store, log), None);
         let store = reopen(store, data).await;

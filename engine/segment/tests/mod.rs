@@ -118,7 +118,7 @@ async fn write_extent(store: &Store, at: Reservation, bytes: &[u8]) {
     let file = store
         .shared()
         .files
-        .get(3, Class::Extent, at.segment)
+        .get(3, SegmentClass::Extent, at.segment)
         .await
         .expect("extent file");
     let mut buf = Buf::with_capacity(at.length as usize);
@@ -129,7 +129,7 @@ async fn write_extent(store: &Store, at: Reservation, bytes: &[u8]) {
 }
 
 /// Overwrites bytes of a segment's file.
-async fn overwrite(data: &Path, class: Class, segment: u32, at: u64, bytes: &[u8]) {
+async fn overwrite(data: &Path, class: SegmentClass, segment: u32, at: u64, bytes: &[u8]) {
     let file = File::open(&segment_path(data, 3, class, segment))
         .await
         .expect("open");
@@ -716,7 +716,7 @@ fn damage_found_by_compaction_is_reported_and_the_segment_is_left_alone() {
             .expect("delete");
         overwrite(
             data,
-            Class::Log,
+            SegmentClass::Log,
             corrupt.segment,
             corrupt.offset + 100,
             b"rot",

@@ -183,14 +183,14 @@ fn a_prepared_log_that_was_truncated_or_overwritten_loses_no_shard() {
             let prepared = preallocator.take_prepared(0).await.expect("is ready");
             let newest = prepared.id;
             assert!(preallocator.offer_ready(prepared));
-            let path = segment_path(data, store.shared().config.core, Class::Log, newest);
+            let path = segment_path(data, store.shared().config.core, SegmentClass::Log, newest);
             assert_ne!(path, path_of(&store, 1));
             if is_truncated {
                 let file = File::open(&path).await.expect("opens");
                 file.truncate(8192).await.expect("truncates");
             } else {
                 let noise = vec![7; store.shared().config.sizes.log_segment_bytes as usize];
-                overwrite(data, Class::Log, newest, 0, &noise).await;
+                overwrite(data, SegmentClass::Log, newest, 0, &noise).await;
             }
             seal_active_log(&store).await;
             put(&store, 3, SMALL_BYTES).await;

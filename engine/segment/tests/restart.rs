@@ -40,7 +40,7 @@ fn a_closed_log_is_not_continued_behind_a_later_one() {
         let store = open(data).await;
         let first = put(&store, 0, 5000).await;
         store.close().await;
-        let path = segment_path(data, 3, Class::Log, first.segment);
+        let path = segment_path(data, 3, SegmentClass::Log, first.segment);
         let closed = std::fs::read(&path).expect("reads");
         let store = open(data).await;
         let later = put(&store, 1, 245_000).await;
@@ -62,7 +62,7 @@ fn a_closed_log_with_a_damaged_batch_keeps_its_footer() {
         let store = open(data).await;
         let first = put(&store, 0, 5000).await;
         store.close().await;
-        let path = segment_path(data, 3, Class::Log, first.segment);
+        let path = segment_path(data, 3, SegmentClass::Log, first.segment);
         let mut bytes = std::fs::read(&path).expect("reads");
         bytes[4096..][..16].fill(0);
         std::fs::write(&path, bytes).expect("writes");
@@ -81,7 +81,7 @@ fn the_stale_trailer_of_a_continued_log_hides_no_batch() {
         let store = open(data).await;
         let first = put(&store, 0, 5000).await;
         store.close().await;
-        let path = segment_path(data, 3, Class::Log, first.segment);
+        let path = segment_path(data, 3, SegmentClass::Log, first.segment);
         let closed = std::fs::read(&path).expect("reads");
         let store = open(data).await;
         put(&store, 1, 5000).await;

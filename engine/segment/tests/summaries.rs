@@ -161,7 +161,7 @@ fn a_log_that_was_removed_or_replaced_is_not_taken_from_the_summary() {
     run(async |data| {
         let store = summarised(data).await;
         let [removed, replaced] =
-            [10, 30].map(|n| segment_path(data, 3, Class::Log, log_of(&store, n)));
+            [10, 30].map(|n| segment_path(data, 3, SegmentClass::Log, log_of(&store, n)));
         store.shutdown().await;
         let other = data.join("other");
         std::fs::write(&other, vec![0; 256 << 10]).expect("writes");
@@ -180,7 +180,7 @@ fn a_log_that_was_removed_or_replaced_is_not_taken_from_the_summary() {
 fn a_summarised_log_that_was_overwritten_in_place_is_found_by_the_check_of_the_files() {
     run(async |data| {
         let store = summarised(data).await;
-        let path = segment_path(data, 3, Class::Log, log_of(&store, 0));
+        let path = segment_path(data, 3, SegmentClass::Log, log_of(&store, 0));
         store.shutdown().await;
         std::fs::write(path, vec![0; 256 << 10]).expect("writes");
 
@@ -203,7 +203,7 @@ fn a_log_that_a_summary_covers_is_not_continued_and_its_id_is_not_used_again() {
     for kept_logs in [0, 1] {
         run(async |data| {
             let store = summarised(data).await;
-            let first = segment_path(data, 3, Class::Log, log_of(&store, 0));
+            let first = segment_path(data, 3, SegmentClass::Log, log_of(&store, 0));
             store.shutdown().await;
             let summary = &summary_files(data)[0];
             let span = names::Span::parse(summary).expect("a summary");

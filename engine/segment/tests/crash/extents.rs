@@ -40,7 +40,7 @@ fn whole_extents_of_a_truncated_segment_are_read_and_the_others_fail() {
             (second.segment, true)
         );
         store.shutdown().await;
-        let file = File::open(&segment_path(data, 3, Class::Extent, first.segment))
+        let file = File::open(&segment_path(data, 3, SegmentClass::Extent, first.segment))
             .await
             .expect("open");
         file.truncate(second.offset + 4096)
@@ -128,7 +128,7 @@ fn a_lost_extent_segment_is_reported_and_its_blobs_fail_rather_than_vanish() {
         put_large(&store, 1, 2, 70_000).await;
         let segment = store.locate(id(1), 0).expect("placed")[0].segment;
         store.shutdown().await;
-        io::remove_file(&segment_path(data, 3, Class::Extent, segment))
+        io::remove_file(&segment_path(data, 3, SegmentClass::Extent, segment))
             .await
             .expect("remove");
         let store = open(data).await;
@@ -191,9 +191,16 @@ fn a_large_blob_survives_a_start_that_can_not_read_its_record() {
         fill(&store, 10..13).await;
         let (log, _) = record(&store, 10);
         store.shutdown().await;
-        let path = segment_path(data, 3, Class::Log, log);
+        let path = segment_path(data, 3, SegmentClass::Log, log);
         let kept = std::fs::read(&path).expect("reads");
-        overwrite(data, Class::Log, log, PAGE_BYTES as u64, &[0; PAGE_BYTES]).await;
+        overwrite(
+            data,
+            SegmentClass::Log,
+            log,
+            PAGE_BYTES as u64,
+            &[0; PAGE_BYTES],
+        )
+        .await;
 
         let store = open(data).await;
         assert!(!store.mark(id(1)) && store.withholds_space());

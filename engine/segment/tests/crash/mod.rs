@@ -35,7 +35,7 @@ fn a_torn_last_batch_is_discarded_and_overwritten() {
         fill(&store, 0..5).await;
         let (segment, at) = record(&store, 4);
         store.shutdown().await;
-        overwrite(data, Class::Log, segment, at + 1000, b"torn").await;
+        overwrite(data, SegmentClass::Log, segment, at + 1000, b"torn").await;
         let store = open(data).await;
         assert_eq!((store.report().torn_tails, store.report().damaged), (1, 0));
         assert_eq!(get(&store, 4).await, None);
@@ -61,7 +61,7 @@ fn a_last_batch_without_its_first_page_is_the_end() {
         put(&store, 3, 20_000).await;
         let (segment, at) = record(&store, 3);
         store.shutdown().await;
-        overwrite(data, Class::Log, segment, at, &[0; PAGE_BYTES]).await;
+        overwrite(data, SegmentClass::Log, segment, at, &[0; PAGE_BYTES]).await;
         let store = open(data).await;
         assert_eq!((store.report().damaged, get(&store, 3).await), (0, None));
         fill(&store, 4..6).await;
@@ -80,7 +80,7 @@ fn a_corrupt_record_is_reported_and_later_records_are_kept() {
             fill(&store, 0..6).await;
             let (segment, at) = record(&store, 2);
             store.shutdown().await;
-            overwrite(data, Class::Log, segment, at + inside, b"rot").await;
+            overwrite(data, SegmentClass::Log, segment, at + inside, b"rot").await;
             for _ in 0..2 {
                 let store = open(data).await;
                 let report = store.report();
@@ -122,7 +122,7 @@ fn a_corrupt_record_does_not_affect_the_rest_of_its_batch() {
             fill(&store, 10..11).await;
             let (segment, at) = record(&store, 5);
             store.shutdown().await;
-            overwrite(data, Class::Log, segment, at + inside, b"rot").await;
+            overwrite(data, SegmentClass::Log, segment, at + inside, b"rot").await;
             let store = open(data).await;
             assert_eq!(store.report().damaged, 1);
             assert_eq!(get(&store, 5).await, None);
@@ -147,7 +147,7 @@ fn a_record_of_a_later_version_refuses_the_start() {
             .expect("known")
             .reuse_nonce;
         store.shutdown().await;
-        let file = File::open(&segment_path(data, 3, Class::Log, segment))
+        let file = File::open(&segment_path(data, 3, SegmentClass::Log, segment))
             .await
             .expect("open");
         let page = file.read_at(at, PAGE_BYTES).await.expect("read");
@@ -158,7 +158,7 @@ fn a_record_of_a_later_version_refuses_the_start() {
             reuse_nonce,
         };
         crate::format::RecordHeader::put_in_batch(&mut header, salt, 2, PAGE_BYTES as u32);
-        overwrite(data, Class::Log, segment, at, &header).await;
+        overwrite(data, SegmentClass::Log, segment, at, &header).await;
         assert!(matches!(
             Store::open(config(data)).await,
             Err(Error::Unsupported(_))
@@ -175,14 +175,19 @@ fn a_segment_that_has_lost_both_ends_is_reported_and_withheld() {
         let (segment, _) = record(&store, 0);
         store.shutdown().await;
         for offset in [0, last_page(data)] {
-            overwrite(data, Class::Log, segment, offset, &[0; PAGE_BYTES]).await;
+            overwrite(data, SegmentClass::Log, segment, offset, &[0; PAGE_BYTES]).await;
         }
         let store = open(data).await;
         assert_eq!(store.report().damaged, 1);
         assert_eq!(stage(&store, segment), Some(Stage::Damaged));
         fill(&store, 5..8).await;
         reclaim_all(&store).await;
-        assert!(io::file_exists(&segment_path(data, 3, Class::Log, segment)));
+        assert!(io::file_exists(&segment_path(
+            data,
+            3,
+            SegmentClass::Log,
+            segment
+        )));
         store.release_damaged_logs();
         reclaim_all(&store).await;
         assert_eq!(stage(&store, segment), None);
@@ -199,7 +204,7 @@ async fn sealed(data: &Path) -> (u32, u64) {
     reclaim_all(&store).await;
     let (segment, _) = record(&store, 0);
     store.shutdown().await;
-    let file = File::open(&segment_path(data, 3, Class::Log, segment))
+    let file = File::open(&segment_path(data, 3, SegmentClass::Log, segment))
         .await
         .expect("open");
     let page = file
@@ -233,8 +238,12 @@ fn a_segment_is_loaded_from_its_footer_and_one_with_a_torn_footer_is_sealed_agai
             let torn = usize::from(what != Torn::Nothing);
             match what {
                 Torn::Nothing => {}
-                Torn::Trailer => overwrite(data, Class::Log, segment, trailer + 30, b"torn").await,
-                Torn::Entries => overwrite(data, Class::Log, segment, footer + 50, b"torn").await,
+                Torn::Trailer => {
+                    overwrite(data, SegmentClass::Log, segment, trailer + 30, b"torn").await
+                }
+                Torn::Entries => {
+                    overwrite(data, SegmentClass::Log, segment, footer + 50, b"torn").await
+                }
             }
             for torn in [torn, 0] {
                 let store = open(data).await;
@@ -263,8 +272,15 @@ fn a_segment_is_loaded_from_its_footer_and_one_with_a_torn_footer_is_sealed_agai
 fn a_footer_that_shows_lost_batches_is_damage() {
     run(async |data| {
         let (segment, footer) = sealed(data).await;
-        overwrite(data, Class::Log, segment, footer + 50, b"rot").await;
-        overwrite(data, Class::Log, segment, footer - 4096, &[0; PAGE_BYTES]).await;
+        overwrite(data, SegmentClass::Log, segment, footer + 50, b"rot").await;
+        overwrite(
+            data,
+            SegmentClass::Log,
+            segment,
+            footer - 4096,
+            &[0; PAGE_BYTES],
+        )
+        .await;
         for _ in 0..2 {
             let store = open(data).await;
             let report = store.report();
@@ -300,7 +316,14 @@ fn nothing_is_appended_to_a_segment_older_than_a_non_empty_segment() {
         store.shutdown().await;
         // The crash loses all batches of the last segment.
         let length = config(data).sizes.log_segment_bytes as usize;
-        overwrite(data, Class::Log, last, 4096, &vec![0; length - PAGE_BYTES]).await;
+        overwrite(
+            data,
+            SegmentClass::Log,
+            last,
+            4096,
+            &vec![0; length - PAGE_BYTES],
+        )
+        .await;
         let store = open(data).await;
         fill(&store, 100..101).await;
         assert!(record(&store, 100).0 > after);
@@ -421,7 +444,7 @@ fn a_short_or_missing_log_segment_loses_only_its_own_blobs() {
                 .filter(|n| missing || record(&store, *n).1 >= 128 << 10)
                 .collect();
             store.shutdown().await;
-            let path = segment_path(data, 3, Class::Log, segment);
+            let path = segment_path(data, 3, SegmentClass::Log, segment);
             match missing {
                 true => io::remove_file(&path).await.expect("removes"),
                 false => File::open(&path)
@@ -571,7 +594,7 @@ fn a_crash_between_copying_and_freeing_brings_no_deleted_blob_back() {
         fill(&store, 0..100).await;
         let (first, _) = record(&store, 0);
         until(|| stage(&store, first) == Some(Stage::Sealed)).await;
-        let path = segment_path(data, 3, Class::Log, first);
+        let path = segment_path(data, 3, SegmentClass::Log, first);
         let kept = data.join("kept");
         std::fs::copy(&path, &kept).expect("copy");
         // Delete all blobs of the first segment except blob 0, so that it is compacted and freed. Then simulate the
@@ -618,12 +641,17 @@ fn a_segment_of_another_core_or_name_is_not_taken() {
             length: 256 << 10,
             created_ms: 0,
         };
-        overwrite(data, Class::Log, segment, 0, &header.encode()).await;
+        overwrite(data, SegmentClass::Log, segment, 0, &header.encode()).await;
         let store = open(data).await;
         assert_eq!(store.report().damage[0].cause, Corrupt::Field("segment id"));
         store.release_damaged_logs();
         reclaim_all(&store).await;
-        assert!(io::file_exists(&segment_path(data, 3, Class::Log, segment)));
+        assert!(io::file_exists(&segment_path(
+            data,
+            3,
+            SegmentClass::Log,
+            segment
+        )));
         store.shutdown().await;
     });
 }

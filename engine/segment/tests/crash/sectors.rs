@@ -32,10 +32,18 @@ impl Fault {
         let start = self.range(offset).start;
         match self {
             Fault::FlippedBit => {
-                let bytes = std::fs::read(segment_path(data, 3, Class::Log, log)).expect("reads");
-                overwrite(data, Class::Log, log, start, &[bytes[start as usize] ^ 4]).await;
+                let bytes =
+                    std::fs::read(segment_path(data, 3, SegmentClass::Log, log)).expect("reads");
+                overwrite(
+                    data,
+                    SegmentClass::Log,
+                    log,
+                    start,
+                    &[bytes[start as usize] ^ 4],
+                )
+                .await;
             }
-            Fault::ZeroedSector => overwrite(data, Class::Log, log, start, &[0; 512]).await,
+            Fault::ZeroedSector => overwrite(data, SegmentClass::Log, log, start, &[0; 512]).await,
             Fault::UnreadablePage => read_range::UNREADABLE.set(Some(start)),
         }
         let store = open(data).await;
@@ -94,7 +102,14 @@ fn a_log_without_a_copy_of_its_header_survives_a_flipped_bit_and_gets_one() {
             fill(&store, 0..3).await;
             let (log, _) = record(&store, 0);
             store.shutdown().await;
-            overwrite(data, Class::Log, log, last_page(data), &[0; PAGE_BYTES]).await;
+            overwrite(
+                data,
+                SegmentClass::Log,
+                log,
+                last_page(data),
+                &[0; PAGE_BYTES],
+            )
+            .await;
             for fault in Fault::ALL {
                 let store = fault.open(data, log, offset).await;
                 expect_all(&store, 0..3).await;
@@ -110,8 +125,8 @@ fn a_damaged_header_revives_no_record_of_an_earlier_use_of_the_file() {
         run(async |data| {
             let (log, _) = sealed(data).await;
             let reused = 0x99;
-            let old_path = segment_path(data, 3, Class::Log, log);
-            let new_path = segment_path(data, 3, Class::Log, reused);
+            let old_path = segment_path(data, 3, SegmentClass::Log, log);
+            let new_path = segment_path(data, 3, SegmentClass::Log, reused);
             io::rename(&old_path, &new_path).await.expect("renames");
             let store = fault.open(data, reused, 33).await;
             assert_eq!(get(&store, 0).await, None, "{fault:?}");
