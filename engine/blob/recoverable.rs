@@ -4,7 +4,7 @@
 use std::rc::Rc;
 
 use super::run::{Run, is_damage, read_run};
-use crate::budget::Class;
+use crate::budget::BudgetClass;
 use crate::erasure::Position;
 use crate::error::Result;
 use crate::frame::block_count;
@@ -42,7 +42,7 @@ pub async fn is_recoverable(store: &ShardStore, blob: BlobRef, sources: &[Source
     let _held = store
         .budget()
         .background_holder()
-        .acquire(Class::Large, REBUILD_BLOCKS * BLOCK_BYTES)
+        .acquire(BudgetClass::Large, REBUILD_BLOCKS * BLOCK_BYTES)
         .await?;
 
     let stripe_count = block_count(layout.shard_payload(0));

@@ -4,7 +4,7 @@
 use std::ops::Range;
 use std::rc::Rc;
 
-use crate::budget::Class;
+use crate::budget::BudgetClass;
 use crate::buf::Buf;
 use crate::erasure::Position;
 use crate::error::{Corrupt, Error, IoOperation, Result};
@@ -186,7 +186,9 @@ pub async fn verify_shard(
     for start in (0..blocks).step_by(step) {
         let stripes = start..blocks.min(start + step as u64);
         let len = blob.framed(blob.shard_at(index), &stripes);
-        let held = memory.acquire(Class::Large, len + io::ALIGNMENT).await?;
+        let held = memory
+            .acquire(BudgetClass::Large, len + io::ALIGNMENT)
+            .await?;
 
         for attempt in 1.. {
             match Run::default()

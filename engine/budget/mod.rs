@@ -27,7 +27,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use ledger::Ledger;
-pub use ledger::{Account, Class};
+pub use ledger::{Account, BudgetClass};
 pub use sizes::CoreMemory;
 
 use crate::error::{Error, Result};
@@ -115,7 +115,7 @@ pub struct BudgetHolder {
 pub struct BudgetPermit {
     holder: Rc<BudgetHolder>,
     account: Account,
-    class: Class,
+    class: BudgetClass,
     bytes: usize,
     /// False while the request for this permit is queued.
     granted: bool,
@@ -177,13 +177,13 @@ impl Budget {
     }
 
     /// Returns the bytes in use in a class.
-    pub fn held(&self, class: Class) -> usize {
+    pub fn held(&self, class: BudgetClass) -> usize {
         self.0.ledger.borrow().held(class)
     }
 
     /// Returns the free bytes of the body budget.
     pub fn free(&self) -> usize {
-        self.0.ledger.borrow().free(Class::Small)
+        self.0.ledger.borrow().free(BudgetClass::Small)
     }
 
     /// Returns the sizes of the budget.
@@ -237,10 +237,10 @@ impl Budget {
 
     fn under_pressure(&self) -> bool {
         let ledger = self.0.ledger.borrow();
-        ledger.free(Class::Small) < self.ample_bytes()
-            || ledger.free(Class::Input) < self.memory().input / 4
-            || ledger.waiting(Class::Small) + ledger.waiting(Class::Large) > 0
-            || ledger.held(Class::Space) > self.space_threshold()
+        ledger.free(BudgetClass::Small) < self.ample_bytes()
+            || ledger.free(BudgetClass::Input) < self.memory().input / 4
+            || ledger.waiting(BudgetClass::Small) + ledger.waiting(BudgetClass::Large) > 0
+            || ledger.held(BudgetClass::Space) > self.space_threshold()
     }
 
     /// Returns the amount of reserved disk space above which holders are evicted. It is half of the space budget or
@@ -281,10 +281,10 @@ impl Budget {
     /// The first two steps also make room for the requests that are waiting for memory.
     fn reclaim(&self, now: Instant) {
         let ledger = self.0.ledger.borrow();
-        let waiting = ledger.waiting(Class::Small) + ledger.waiting(Class::Large);
-        let free = ledger.free(Class::Small);
-        let free_input = ledger.free(Class::Input);
-        let reserved_space = ledger.held(Class::Space);
+        let waiting = ledger.waiting(BudgetClass::Small) + ledger.waiting(BudgetClass::Large);
+        let free = ledger.free(BudgetClass::Small);
+        let free_input = ledger.free(BudgetClass::Input);
+        let reserved_space = ledger.held(BudgetClass::Space);
         drop(ledger);
 
         let memory = self.memory();
@@ -294,7 +294,7 @@ impl Budget {
         demand_from(
             &stalled,
             Demand::Shrink,
-            Class::Large,
+            BudgetClass::Large,
             shortfall,
             SHRINK_AFTER_STALL,
         );
@@ -305,7 +305,7 @@ impl Budget {
         demand_from(
             &stalled,
             Demand::Evict,
-            Class::Large,
+            BudgetClass::Large,
             shortfall,
             ABORT_AFTER_STALL,
         );
@@ -314,7 +314,7 @@ impl Budget {
         demand_from(
             &stalled,
             Demand::Evict,
-            Class::Space,
+            BudgetClass::Space,
             shortfall,
             ABORT_AFTER_STALL,
         );
@@ -323,7 +323,7 @@ impl Budget {
         demand_from(
             &stalled,
             Demand::Evict,
-            Class::Input,
+            BudgetClass::Input,
             shortfall,
             SHRINK_AFTER_STALL,
         );
@@ -376,7 +376,7 @@ struct StalledHolder {
 fn demand_from(
     stalled: &[StalledHolder],
     demand: Demand,
-    class: Class,
+    class: BudgetClass,
     mut shortfall: usize,
     min_stall: Duration,
 ) {
@@ -402,11 +402,11 @@ impl BudgetHolder {
 
     /// Whether less than half of the input budget is free, so that a body should be received in small pieces.
     pub fn input_is_low(&self) -> bool {
-        self.budget.0.ledger.borrow().free(Class::Input) < self.budget.memory().input / 2
+        self.budget.0.ledger.borrow().free(BudgetClass::Input) < self.budget.memory().input / 2
     }
 
     /// Acquires `bytes` without waiting, if they are free and the class has no waiters.
-    pub fn try_acquire(self: &Rc<Self>, class: Class, bytes: usize) -> Option<BudgetPermit> {
+    pub fn try_acquire(self: &Rc<Self>, class: BudgetClass, bytes: usize) -> Option<BudgetPermit> {
         let account = self.account.get();
         let is_granted = self.budget.ledger_mut().try_take(class, account, bytes);
         self.budget.reclaim_if_needed();
@@ -430,7 +430,7 @@ impl BudgetHolder {
     /// Otherwise it is about `received`, so that stalled clients reserve little. It is always a multiple of the size of
     /// one write or read.
     pub fn extent_bytes(&self, received: u64) -> u64 {
-        if self.budget.held(Class::Space) < self.budget.space_threshold() / 4 {
+        if self.budget.held(BudgetClass::Space) < self.budget.space_threshold() / 4 {
             return EXTENT_BYTES;
         }
 
@@ -450,7 +450,7 @@ impl BudgetHolder {
         } else {
             0
         };
-        if self.budget.held(Class::Space) + bytes + reserve <= SPACE_BUDGET_BYTES {
+        if self.budget.held(BudgetClass::Space) + bytes + reserve <= SPACE_BUDGET_BYTES {
             return Ok(());
         }
 
@@ -465,11 +465,14 @@ impl BudgetHolder {
     /// # Errors
     /// Returns [`Error::Busy`] if the space budget is exhausted.
     pub fn reserve_space(self: &Rc<Self>, bytes: usize, disk_share: usize) -> Result<BudgetPermit> {
-        let disk_limit = self.budget.held(Class::Space).saturating_add(disk_share);
+        let disk_limit = self
+            .budget
+            .held(BudgetClass::Space)
+            .saturating_add(disk_share);
         self.budget.0.disk_limit.set(disk_limit);
 
         self.check_space(bytes)?;
-        let space = self.try_acquire(Class::Space, bytes);
+        let space = self.try_acquire(BudgetClass::Space, bytes);
         Ok(space.expect("space has no waiters and was just checked"))
     }
 
@@ -478,7 +481,11 @@ impl BudgetHolder {
     /// # Errors
     /// Returns [`Error::Busy`] if the bytes do not become free within [`BUDGET_WAIT`]. Background work waits a quarter
     /// as long.
-    pub async fn acquire(self: &Rc<Self>, class: Class, bytes: usize) -> Result<BudgetPermit> {
+    pub async fn acquire(
+        self: &Rc<Self>,
+        class: BudgetClass,
+        bytes: usize,
+    ) -> Result<BudgetPermit> {
         if self.is_background {
             self.defer_to_clients().await;
         }
@@ -635,11 +642,11 @@ impl BudgetHolder {
         }
     }
 
-    fn held(&self, class: Class) -> &Cell<usize> {
+    fn held(&self, class: BudgetClass) -> &Cell<usize> {
         match class {
-            Class::Input => &self.input,
-            Class::Small | Class::Large => &self.bodies,
-            Class::Space => &self.space,
+            BudgetClass::Input => &self.input,
+            BudgetClass::Small | BudgetClass::Large => &self.bodies,
+            BudgetClass::Space => &self.space,
         }
     }
 }
@@ -647,7 +654,7 @@ impl BudgetHolder {
 /// Removes a waiter from the queue on drop, unless it has been served.
 struct WaitGuard<'a> {
     budget: &'a Budget,
-    class: Class,
+    class: BudgetClass,
     account: Account,
     ticket: u64,
 }

@@ -11,7 +11,7 @@ const MIB: usize = 1 << 20;
 /// Spawns a task that holds `bytes` for a stalled client, shrinks to `kept` on demand, and ends when evicted.
 fn spawn_stalled(
     holder: Rc<BudgetHolder>,
-    class: Class,
+    class: BudgetClass,
     bytes: usize,
     kept: usize,
 ) -> io::JoinHandle<Vec<Demand>> {
@@ -33,15 +33,19 @@ fn stalled_clients_release_memory_to_waiters() {
         let holders: Vec<_> = (0..80).map(|_| budget.holder()).collect();
         let tasks: Vec<_> = holders
             .iter()
-            .map(|holder| spawn_stalled(holder.clone(), Class::Large, MIB, 64 << 10))
+            .map(|holder| spawn_stalled(holder.clone(), BudgetClass::Large, MIB, 64 << 10))
             .collect();
-        while budget.held(Class::Large) < 70 * MIB {
+        while budget.held(BudgetClass::Large) < 70 * MIB {
             io::yield_now().await;
         }
         let good = budget.holder();
         let mut taken = Vec::new();
         for _ in 0..60 {
-            taken.push(good.acquire(Class::Large, MIB).await.expect("memory, soon"));
+            taken.push(
+                good.acquire(BudgetClass::Large, MIB)
+                    .await
+                    .expect("memory, soon"),
+            );
         }
         assert_eq!(budget.shortages().refused, 0);
         assert_eq!(
@@ -61,7 +65,9 @@ fn stalled_requests_shrink_before_the_buffers_of_others_get_smaller() {
         let budget = Budget::new();
         let holder = budget.holder();
         let used = BODY_BUDGET_BYTES - AMPLE_BODY_BYTES + 1;
-        let _held = holder.try_acquire(Class::Large, used).expect("memory");
+        let _held = holder
+            .try_acquire(BudgetClass::Large, used)
+            .expect("memory");
         assert_eq!(poll_fn(|cx| holder.poll_demand(cx)).await, Demand::Shrink);
         assert_eq!(piece_blocks(&budget), PIECE_BLOCKS);
     })
@@ -74,17 +80,17 @@ fn background_work_defers_to_clients() {
         let budget = Budget::new();
         let client = budget.holder();
         let held = client
-            .try_acquire(Class::Large, BODY_BUDGET_BYTES / 2 + 1)
+            .try_acquire(BudgetClass::Large, BODY_BUDGET_BYTES / 2 + 1)
             .expect("memory");
         let holder = budget.background_holder();
         let waits = spawn(async move {
             holder
-                .acquire(Class::Large, MIB)
+                .acquire(BudgetClass::Large, MIB)
                 .await
                 .map(|held| held.bytes())
         });
         sleep(RECLAIM_INTERVAL).await;
-        assert_eq!(budget.held(Class::Large), held.bytes());
+        assert_eq!(budget.held(BudgetClass::Large), held.bytes());
         drop(held);
         assert_eq!(waits.await, Some(Ok(MIB)));
     })
@@ -99,18 +105,18 @@ fn background_work_times_out_before_a_client_does() {
         let client = budget.holder();
         let work = budget.background_holder();
         let read = work
-            .try_acquire(Class::Large, BODY_BUDGET_BYTES / 2)
+            .try_acquire(BudgetClass::Large, BODY_BUDGET_BYTES / 2)
             .expect("memory");
         let writes = spawn(async move {
             let written = work
-                .acquire(Class::Large, BODY_BUDGET_BYTES / 2 + MIB)
+                .acquire(BudgetClass::Large, BODY_BUDGET_BYTES / 2 + MIB)
                 .await
                 .map(drop);
             drop(read);
             written
         });
         let held = client
-            .acquire(Class::Large, BODY_BUDGET_BYTES / 2 + MIB)
+            .acquire(BudgetClass::Large, BODY_BUDGET_BYTES / 2 + MIB)
             .await;
         assert!(held.is_ok());
         assert!(matches!(writes.await, Some(Err(Error::Busy(_)))));
@@ -125,13 +131,17 @@ fn longest_stalled_holders_are_evicted_if_shrinking_is_not_enough() {
         let holders: Vec<_> = (0..78).map(|_| budget.holder()).collect();
         let mut tasks = Vec::new();
         for holder in &holders {
-            tasks.push(spawn_stalled(holder.clone(), Class::Large, MIB, MIB));
+            tasks.push(spawn_stalled(holder.clone(), BudgetClass::Large, MIB, MIB));
             io::yield_now().await;
         }
         let good = budget.holder();
         let mut taken = Vec::new();
         for _ in 0..30 {
-            taken.push(good.acquire(Class::Large, MIB).await.expect("memory, soon"));
+            taken.push(
+                good.acquire(BudgetClass::Large, MIB)
+                    .await
+                    .expect("memory, soon"),
+            );
         }
         assert_eq!(budget.shortages().refused, 0);
         assert_eq!(
@@ -153,21 +163,21 @@ fn acquire_times_out() {
         let busy = budget.holder();
         let other = budget.holder();
         let all = busy
-            .try_acquire(Class::Large, BODY_BUDGET_BYTES - SMALL_RESERVE_BYTES)
+            .try_acquire(BudgetClass::Large, BODY_BUDGET_BYTES - SMALL_RESERVE_BYTES)
             .expect("all");
         let began = now();
         assert!(matches!(
-            other.acquire(Class::Large, 1).await,
+            other.acquire(BudgetClass::Large, 1).await,
             Err(Error::Busy(_))
         ));
         assert!(began.elapsed() >= BUDGET_WAIT);
         assert_eq!(budget.shortages().refused, 1);
         assert!(
-            other.try_acquire(Class::Small, 1).is_some(),
+            other.try_acquire(BudgetClass::Small, 1).is_some(),
             "small bodies have their reserve"
         );
         drop(all);
-        assert!(other.try_acquire(Class::Large, MIB).is_some());
+        assert!(other.try_acquire(BudgetClass::Large, MIB).is_some());
         assert_eq!(budget.free(), BODY_BUDGET_BYTES);
     })
     .expect("executor");
@@ -179,14 +189,14 @@ fn a_waiter_that_gives_up_leaves_the_queue_and_keeps_nothing() {
         let budget = Budget::new();
         let holder = budget.holder();
         let large = BODY_BUDGET_BYTES - SMALL_RESERVE_BYTES;
-        let all = holder.try_acquire(Class::Large, large).expect("all");
-        let mut waits = Box::pin(holder.acquire(Class::Large, large));
+        let all = holder.try_acquire(BudgetClass::Large, large).expect("all");
+        let mut waits = Box::pin(holder.acquire(BudgetClass::Large, large));
         poll_fn(|cx| {
             assert!(waits.as_mut().poll(cx).is_pending());
             Poll::Ready(())
         })
         .await;
-        let mut served = Box::pin(holder.acquire(Class::Large, MIB));
+        let mut served = Box::pin(holder.acquire(BudgetClass::Large, MIB));
         poll_fn(|cx| {
             assert!(served.as_mut().poll(cx).is_pending());
             Poll::Ready(())
@@ -217,9 +227,9 @@ fn the_address_that_holds_most_is_evicted_first() {
             credential: 1,
             address: 2,
         });
-        let first = spawn_stalled(modest.clone(), Class::Large, 5 * MIB, 5 * MIB);
+        let first = spawn_stalled(modest.clone(), BudgetClass::Large, 5 * MIB, 5 * MIB);
         io::yield_now().await;
-        let second = spawn_stalled(greedy.clone(), Class::Large, 70 * MIB, 70 * MIB);
+        let second = spawn_stalled(greedy.clone(), BudgetClass::Large, 70 * MIB, 70 * MIB);
         assert_eq!(
             second.await.expect("ended"),
             [Demand::Shrink, Demand::Evict]
@@ -236,7 +246,7 @@ fn progress_clears_a_pending_demand() {
     block_on(async {
         let budget = Budget::new();
         let holder = budget.holder();
-        let held = holder.try_acquire(Class::Large, MIB).expect("memory");
+        let held = holder.try_acquire(BudgetClass::Large, MIB).expect("memory");
         let poll = |holder: &BudgetHolder| {
             let mut polled = Poll::Pending;
             let waker = std::task::Waker::noop();
@@ -262,7 +272,9 @@ fn a_client_that_trickles_bytes_counts_as_stalled() {
     block_on(async {
         let budget = Budget::new();
         let holder = budget.holder();
-        let held = holder.try_acquire(Class::Large, 70 * MIB).expect("memory");
+        let held = holder
+            .try_acquire(BudgetClass::Large, 70 * MIB)
+            .expect("memory");
         let dripping = spawn(async move {
             loop {
                 let demand =
@@ -274,7 +286,7 @@ fn a_client_that_trickles_bytes_counts_as_stalled() {
             }
         });
         let good = budget.holder();
-        let taken = good.acquire(Class::Large, 20 * MIB).await;
+        let taken = good.acquire(BudgetClass::Large, 20 * MIB).await;
         assert!(taken.is_ok() && budget.shortages().evicted == 1);
         dripping.await.expect("ended");
     })
@@ -302,7 +314,7 @@ fn slow_clients_give_up_the_space_that_they_reserved() {
         let mut tasks: Vec<_> = (0..slots)
             .map(|_| spawn_reserver(budget.holder(), usize::MAX))
             .collect();
-        while budget.held(Class::Space) < most {
+        while budget.held(BudgetClass::Space) < most {
             io::yield_now().await;
         }
         let good = budget.holder();

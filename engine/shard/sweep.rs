@@ -13,7 +13,7 @@ use super::blob::ShardName;
 use super::reader::read_located;
 use super::request::{StoreReply, StoreRequest};
 use super::{BlobRef, Drive, Hold, LocalDrive, LocatedShard, Place};
-use crate::budget::Class;
+use crate::budget::BudgetClass;
 use crate::buf::Buf;
 use crate::drives::IoSource;
 use crate::erasure::Position;
@@ -382,7 +382,9 @@ impl LocalDrive {
 
         let memory = self.shards.budget().background_holder();
         let read = async {
-            let held = memory.acquire(Class::Large, 2 * (len + ALIGNMENT)).await?;
+            let held = memory
+                .acquire(BudgetClass::Large, 2 * (len + ALIGNMENT))
+                .await?;
             let (buf, start) = self.read_span(&span).await?;
             Result::Ok((buf, start, held))
         };

@@ -4,7 +4,7 @@
 use std::io::IoSlice;
 use std::rc::Rc;
 
-use engine::budget::{BudgetHolder, BudgetPermit, Class};
+use engine::budget::{BudgetClass, BudgetHolder, BudgetPermit};
 use engine::drives::CachedBytes;
 use engine::limits::{SEND_BLOCKS, SMALL_BLOB_BYTES};
 use smallvec::SmallVec;
@@ -197,7 +197,7 @@ impl Reply {
                 let length = length as usize;
                 let _memory = match length {
                     0..=UNCHARGED_REPLY_BYTES => None,
-                    _ => Some(wire.holder().acquire(Class::Small, length).await?),
+                    _ => Some(wire.holder().acquire(BudgetClass::Small, length).await?),
                 };
 
                 out.reserve_exact(length);
@@ -239,11 +239,11 @@ pub(crate) fn charge_memory(
     }
 }
 
-fn class_of(bytes: usize) -> Class {
+fn class_of(bytes: usize) -> BudgetClass {
     if bytes <= SMALL_BLOB_BYTES {
-        Class::Small
+        BudgetClass::Small
     } else {
-        Class::Large
+        BudgetClass::Large
     }
 }
 

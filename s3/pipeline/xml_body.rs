@@ -3,7 +3,7 @@
 
 use std::ops::Deref;
 
-use engine::budget::{BudgetPermit, Class};
+use engine::budget::{BudgetClass, BudgetPermit};
 use engine::hash::{Plan, Sha256};
 use engine::io;
 use engine::limits::SMALL_BLOB_BYTES;
@@ -64,12 +64,12 @@ impl Document {
             .max(INITIAL_BYTES)
             .min(limits::XML_BODY_BYTES_MAX + 1 - size);
         let permit = match size {
-            ..SMALL_BLOB_BYTES => ex.holder.acquire(Class::Small, extra_bytes).await?,
-            SMALL_BLOB_BYTES => ex.holder.acquire(Class::Large, extra_bytes).await?,
+            ..SMALL_BLOB_BYTES => ex.holder.acquire(BudgetClass::Small, extra_bytes).await?,
+            SMALL_BLOB_BYTES => ex.holder.acquire(BudgetClass::Large, extra_bytes).await?,
             // Do not wait: requests that already hold large buffers could deadlock.
             _ => ex
                 .holder
-                .try_acquire(Class::Large, extra_bytes)
+                .try_acquire(BudgetClass::Large, extra_bytes)
                 .ok_or_else(no_memory)?,
         };
 
@@ -97,9 +97,9 @@ pub(crate) async fn read(ex: &mut Exchange<'_, '_>) -> S3Result<Document> {
     // The buffer of a short document is mostly unused, so its reservation also covers the parsed form.
     if parsed_bytes > INITIAL_BYTES {
         let class = if parsed_bytes <= SMALL_BLOB_BYTES {
-            Class::Small
+            BudgetClass::Small
         } else {
-            Class::Large
+            BudgetClass::Large
         };
         // The request already holds memory, so waiting for more could deadlock with other requests.
         let permit = ex.holder.try_acquire(class, parsed_bytes);
@@ -157,7 +157,7 @@ pub(crate) async fn read_with_digests(
 
 #[cfg(test)]
 mod tests {
-    use engine::budget::Class;
+    use engine::budget::BudgetClass;
 
     use crate::test_support::{Client, on_a_node};
 
@@ -169,7 +169,7 @@ mod tests {
             let budget = service.shard_store.budget();
             let mut others = Vec::new();
             others.extend(std::iter::from_fn(|| {
-                budget.holder().try_acquire(Class::Large, 256 << 10)
+                budget.holder().try_acquire(BudgetClass::Large, 256 << 10)
             }));
             others.pop();
             let mut client = Client::connect(address).await;

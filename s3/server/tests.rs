@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
-use engine::budget::Class;
+use engine::budget::BudgetClass;
 use engine::io::{Listener, sleep, timeout, yield_now};
 use engine::limits::{FREE_INPUT_BYTES, INPUT_BUDGET_BYTES};
 use futures_lite::future;
@@ -68,12 +68,12 @@ async fn expect_reply_after_abort(service: &Rc<Service>, line: &str, body: &str)
             future::poll_once(served.as_mut()).await.is_none(),
             "the request must wait for its body"
         );
-        polls_while_reading += usize::from(budget.held(Class::Small) > 0);
+        polls_while_reading += usize::from(budget.held(BudgetClass::Small) > 0);
         yield_now().await;
     }
     let input = budget
         .holder()
-        .try_acquire(Class::Input, INPUT_BUDGET_BYTES / 8 * 7)
+        .try_acquire(BudgetClass::Input, INPUT_BUDGET_BYTES / 8 * 7)
         .unwrap();
     let aborted = async {
         while budget.shortages().evicted == 0 {
@@ -127,7 +127,10 @@ fn an_upload_takes_no_memory_before_its_body_comes() {
                     future::poll_once(served.as_mut()).await.is_none(),
                     "the request must wait for its body"
                 );
-                assert_eq!(budget.held(Class::Small) + budget.held(Class::Large), 0);
+                assert_eq!(
+                    budget.held(BudgetClass::Small) + budget.held(BudgetClass::Large),
+                    0
+                );
                 yield_now().await;
             }
             let answered = async {
@@ -156,14 +159,14 @@ fn a_slow_head_that_holds_memory_others_want_is_dropped_and_refused_when_it_ends
                 "y".repeat(30_000)
             ))
             .await;
-        while budget.held(Class::Input) < 30_000 {
+        while budget.held(BudgetClass::Input) < 30_000 {
             sleep(Duration::from_millis(1)).await;
         }
         let others = budget
             .holder()
-            .try_acquire(Class::Input, INPUT_BUDGET_BYTES / 8 * 7)
+            .try_acquire(BudgetClass::Input, INPUT_BUDGET_BYTES / 8 * 7)
             .unwrap();
-        while budget.held(Class::Input) > others.bytes() {
+        while budget.held(BudgetClass::Input) > others.bytes() {
             sleep(Duration::from_millis(1)).await;
         }
         {

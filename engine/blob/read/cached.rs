@@ -5,7 +5,7 @@ use std::iter::once;
 use std::time::Duration;
 
 use super::piece::Piece;
-use super::{BlobReader, Encryption, MemoryClass};
+use super::{BlobReader, BudgetClass, Encryption};
 use crate::io::timeout;
 use crate::limits::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES};
 
@@ -29,7 +29,7 @@ impl BlobReader {
     /// the caller is allowed to see the plaintext.
     pub fn through_cache(mut self) -> BlobReader {
         let is_as_stored = matches!(self.encryption, Encryption::AsStored(_));
-        if self.class == MemoryClass::Large && !is_as_stored {
+        if self.class == BudgetClass::Large && !is_as_stored {
             self.caching = Caching::Reading;
         }
         self

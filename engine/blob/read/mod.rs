@@ -29,7 +29,7 @@ use sharded::{Pinning, ShardedReader};
 use smallvec::SmallVec;
 
 use super::write::{first_window, piece_blocks};
-use crate::budget::{BudgetHolder, BudgetPermit, Class as MemoryClass};
+use crate::budget::{BudgetClass, BudgetHolder, BudgetPermit};
 use crate::crypto::{DataKey, Tag};
 use crate::error::{Corrupt, Error, Result};
 use crate::frame::{
@@ -53,7 +53,7 @@ const NEW_READS_PER_PIECE: usize = 3;
 pub struct BlobReader {
     store: ShardStore,
     holder: Rc<BudgetHolder>,
-    class: MemoryClass,
+    class: BudgetClass,
     blob: BlobRef,
     /// The part of the range that is still to be read.
     range: Range<u64>,
@@ -177,9 +177,9 @@ impl BlobReader {
             store: store.clone(),
             holder: holder.clone(),
             class: if length <= SMALL_BLOB_BYTES as u64 {
-                MemoryClass::Small
+                BudgetClass::Small
             } else {
-                MemoryClass::Large
+                BudgetClass::Large
             },
             blob,
             source,
@@ -359,7 +359,7 @@ impl BlobReader {
             self.piece = Some(self.load().await?);
         }
 
-        if self.class == MemoryClass::Large {
+        if self.class == BudgetClass::Large {
             io::bulk_turn().await;
         }
 
@@ -421,7 +421,7 @@ impl BlobReader {
 
         if tag.is_none() {
             let cache = self.store.cache();
-            if self.class == MemoryClass::Small {
+            if self.class == BudgetClass::Small {
                 cache.note_read(self.blob.data_id, block, &framed[..len]);
             } else if self.caching == Caching::Filling {
                 cache.insert(self.blob.data_id, block, &framed[..len]);

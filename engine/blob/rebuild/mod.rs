@@ -22,7 +22,7 @@ pub use prefetch::{Move, Prefetched, batch_bytes, hard_drive_source, prefetch};
 use smallvec::SmallVec;
 
 use super::run::{Run, read_run, verified};
-use crate::budget::Class;
+use crate::budget::BudgetClass;
 use crate::buf::Buf;
 use crate::erasure::{Position, restore_block};
 use crate::error::{Corrupt, Error, Result};
@@ -146,7 +146,7 @@ pub async fn rebuild_shard(
         } else {
             Some(
                 memory
-                    .acquire(Class::Large, working_bytes(&blob, len))
+                    .acquire(BudgetClass::Large, working_bytes(&blob, len))
                     .await?,
             )
         };
@@ -218,9 +218,9 @@ async fn write_extents(
             let mut held = if sources.prefetched.has_memory() {
                 None
             } else if reads.is_empty() {
-                Some(holder.acquire(Class::Large, (k + 1) * len).await?)
+                Some(holder.acquire(BudgetClass::Large, (k + 1) * len).await?)
             } else if store.budget().is_plentiful()
-                && let Some(held) = holder.try_acquire(Class::Large, (k + 1) * len)
+                && let Some(held) = holder.try_acquire(BudgetClass::Large, (k + 1) * len)
             {
                 Some(held)
             } else {

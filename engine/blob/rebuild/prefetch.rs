@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::{source_order, stripes_per_step, working_bytes};
 use crate::blob::run::{Run, blocks_of_shard};
-use crate::budget::{BudgetPermit, Class};
+use crate::budget::{BudgetClass, BudgetPermit};
 use crate::buf::Buf;
 use crate::error::{Error, Result};
 use crate::io::{spawn, timeout};
@@ -113,7 +113,7 @@ pub async fn prefetch(store: &ShardStore, moves: &[Move]) -> Result<Vec<Prefetch
     let holder = store.budget().background_holder();
     let memory = Rc::new(
         holder
-            .acquire(Class::Large, moves.iter().map(need).sum())
+            .acquire(BudgetClass::Large, moves.iter().map(need).sum())
             .await?,
     );
 

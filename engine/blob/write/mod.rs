@@ -38,7 +38,7 @@ use park::Spilled;
 use smallvec::SmallVec;
 use stripes::encode_stripes;
 
-use crate::budget::{Budget, BudgetHolder, BudgetPermit, Class as MemoryClass};
+use crate::budget::{Budget, BudgetClass, BudgetHolder, BudgetPermit};
 use crate::buf::{Buf, StripedBuf};
 use crate::crypto::{Encryptor, Tag};
 use crate::erasure::{Position, REED_SOLOMON, StripeLayout};
@@ -366,9 +366,9 @@ impl BlobWriter {
         let is_small = self.size.is_some() && self.may_be_small();
         let (class, limit, width) = if is_small {
             // A small blob stays in one buffer.
-            (MemoryClass::Small, usize::MAX, 1)
+            (BudgetClass::Small, usize::MAX, 1)
         } else {
-            (MemoryClass::Large, limit, k)
+            (BudgetClass::Large, limit, k)
         };
 
         // Round the size, because the buffer pool is effective only with few different sizes.

@@ -7,7 +7,7 @@ use super::BlobWriter;
 use crate::blob::read::{BlobReader, read_to_vec};
 use crate::blob::rebuild::tests::rebuild;
 use crate::blob::{Verdict, verify_shard};
-use crate::budget::Class;
+use crate::budget::BudgetClass;
 use crate::hash::Plan;
 use crate::ids::DataId;
 use crate::io;
@@ -351,7 +351,9 @@ fn a_piece_ends_with_its_extent() {
         let payload = pattern(2 * EXTENT_BYTES as usize + 3_000_000);
         let others = stores[0].budget().holder();
         for (id, reserved) in [(1, 0), (2, SPACE_BUDGET_BYTES / 4)] {
-            let held = others.try_acquire(Class::Space, reserved).expect("space");
+            let held = others
+                .try_acquire(BudgetClass::Space, reserved)
+                .expect("space");
             let blob = write(profile, &stores, id, &payload, true).await;
             drop(held);
             for middle in [2 << 20, 6 << 20, 2 * EXTENT_BYTES] {

@@ -129,7 +129,7 @@ fn large_blobs_are_published_and_read_back() {
 #[test]
 fn a_body_reserves_an_extent_with_its_first_block_and_gives_back_what_it_has_written() {
     on_one_core(|shards| async move {
-        let reserved = || shards.budget().held(MemoryClass::Space) as u64;
+        let reserved = || shards.budget().held(BudgetClass::Space) as u64;
         let mut blob = writer(&shards, 1, Some(EXTENT_BYTES), Plan::default());
         let mut seen = Vec::new();
         while blob.received() < 20 << 20 {
@@ -149,7 +149,7 @@ fn a_body_reserves_an_extent_with_its_first_block_and_gives_back_what_it_has_wri
         let other = shards.budget().holder();
         let mut blob = writer(&shards, 2, Some(1 << 20), Plan::default());
         let all = other
-            .try_acquire(MemoryClass::Space, SPACE_BUDGET_BYTES)
+            .try_acquire(BudgetClass::Space, SPACE_BUDGET_BYTES)
             .expect("space");
         let open = |id| {
             let holder = shards.budget().holder();
@@ -186,10 +186,10 @@ fn a_body_reserves_an_extent_with_its_first_block_and_gives_back_what_it_has_wri
 #[test]
 fn extents_are_no_longer_than_what_came_before_while_much_space_is_reserved() {
     on_one_core(|shards| async move {
-        let reserved = || shards.budget().held(MemoryClass::Space);
+        let reserved = || shards.budget().held(BudgetClass::Space);
         let other = shards.budget().holder();
         let others = other
-            .try_acquire(MemoryClass::Space, SPACE_BUDGET_BYTES / 4)
+            .try_acquire(BudgetClass::Space, SPACE_BUDGET_BYTES / 4)
             .expect("space");
         let mut blob = writer(&shards, 1, Some(100 << 20), Plan::default());
         let mut most = 0;
@@ -491,7 +491,7 @@ fn a_long_body_begins_with_one_block_while_memory_is_not_ample() {
         assert_eq!(first_buffer(1).await, SLICE_BLOCKS * BLOCK_BYTES);
         let other = shards.budget().holder();
         let used = BODY_BUDGET_BYTES - AMPLE_BODY_BYTES + 1;
-        let _held = other.try_acquire(MemoryClass::Large, used).expect("memory");
+        let _held = other.try_acquire(BudgetClass::Large, used).expect("memory");
         assert_eq!(first_buffer(2).await, BLOCK_BYTES);
     });
 }

@@ -20,7 +20,7 @@ const IDLE_ACCOUNTS: usize = 256;
 
 /// The purpose of an allocation. Each class has its own limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Class {
+pub enum BudgetClass {
     /// Incomplete HTTP request heads, and input that follows the request being served.
     Input,
     /// A body of at most [`crate::limits::SMALL_BLOB_BYTES`].
@@ -34,9 +34,9 @@ pub enum Class {
 
 const CLASSES: usize = 4;
 
-impl Class {
+impl BudgetClass {
     fn is_body(self) -> bool {
-        matches!(self, Class::Small | Class::Large)
+        matches!(self, BudgetClass::Small | BudgetClass::Large)
     }
 }
 
@@ -70,25 +70,25 @@ pub(super) struct Ledger {
 
 impl Ledger {
     /// Returns the bytes in use in a class.
-    pub(super) fn held(&self, class: Class) -> usize {
+    pub(super) fn held(&self, class: BudgetClass) -> usize {
         self.held[class as usize]
     }
 
     /// Returns the bytes still available to a class.
-    pub(super) fn free(&self, class: Class) -> usize {
-        let bodies = self.held(Class::Small) + self.held(Class::Large);
+    pub(super) fn free(&self, class: BudgetClass) -> usize {
+        let bodies = self.held(BudgetClass::Small) + self.held(BudgetClass::Large);
         match class {
-            Class::Input => self.memory.input - self.held(Class::Input),
-            Class::Small => self.memory.bodies - bodies,
-            Class::Large => (self.memory.bodies - self.memory.scale(SMALL_RESERVE_BYTES))
-                .saturating_sub(self.held(Class::Large))
+            BudgetClass::Input => self.memory.input - self.held(BudgetClass::Input),
+            BudgetClass::Small => self.memory.bodies - bodies,
+            BudgetClass::Large => (self.memory.bodies - self.memory.scale(SMALL_RESERVE_BYTES))
+                .saturating_sub(self.held(BudgetClass::Large))
                 .min(self.memory.bodies - bodies),
-            Class::Space => SPACE_BUDGET_BYTES - self.held(Class::Space),
+            BudgetClass::Space => SPACE_BUDGET_BYTES - self.held(BudgetClass::Space),
         }
     }
 
     /// Returns the bytes that requests of the class are waiting for.
-    pub(super) fn waiting(&self, class: Class) -> usize {
+    pub(super) fn waiting(&self, class: BudgetClass) -> usize {
         self.waiting_bytes[class as usize]
     }
 
@@ -104,11 +104,11 @@ impl Ledger {
     /// Returns the fair share: the average of the body bytes held, over all accounts that hold any.
     pub(super) fn fair_share(&self) -> usize {
         let holders = self.accounts.values().filter(|held| **held > 0).count();
-        (self.held(Class::Small) + self.held(Class::Large)) / holders.max(1)
+        (self.held(BudgetClass::Small) + self.held(BudgetClass::Large)) / holders.max(1)
     }
 
     /// Takes `bytes` if they are free and the class has no waiters.
-    pub(super) fn try_take(&mut self, class: Class, account: Account, bytes: usize) -> bool {
+    pub(super) fn try_take(&mut self, class: BudgetClass, account: Account, bytes: usize) -> bool {
         let is_available = self.queues[class as usize].is_empty() && bytes <= self.free(class);
         if is_available {
             self.take(class, account, bytes);
@@ -116,7 +116,7 @@ impl Ledger {
         is_available
     }
 
-    fn take(&mut self, class: Class, account: Account, bytes: usize) {
+    fn take(&mut self, class: BudgetClass, account: Account, bytes: usize) {
         self.held[class as usize] += bytes;
         if class.is_body() {
             if self.accounts.len() > IDLE_ACCOUNTS {
@@ -131,7 +131,7 @@ impl Ledger {
     }
 
     /// Releases `bytes`.
-    pub(super) fn release(&mut self, class: Class, account: Account, bytes: usize) {
+    pub(super) fn release(&mut self, class: BudgetClass, account: Account, bytes: usize) {
         self.held[class as usize] -= bytes;
         if class.is_body() {
             let account_bytes = self.accounts.get_mut(&account);
@@ -150,21 +150,21 @@ impl Ledger {
     /// Whether all limits hold, the account's bytes do not exceed its credential's, and the credential's do not exceed
     /// the total.
     fn is_consistent(&self, account: Account) -> bool {
-        let bodies = self.held(Class::Small) + self.held(Class::Large);
+        let bodies = self.held(BudgetClass::Small) + self.held(BudgetClass::Large);
         let large_limit = self.memory.bodies - self.memory.scale(SMALL_RESERVE_BYTES);
         let credential_bytes = self.held_by_credential(account.credential);
 
-        self.held(Class::Input) <= self.memory.input
-            && self.held(Class::Space) <= SPACE_BUDGET_BYTES
-            && self.held(Class::Large) <= large_limit
+        self.held(BudgetClass::Input) <= self.memory.input
+            && self.held(BudgetClass::Space) <= SPACE_BUDGET_BYTES
+            && self.held(BudgetClass::Large) <= large_limit
             && self.held_by(account) <= credential_bytes
             && credential_bytes <= bodies
             && bodies <= self.memory.bodies
     }
 
     /// Queues a request and returns its ticket. [`Ledger::next`] returns the same ticket when the request is served.
-    pub(super) fn queue(&mut self, class: Class, account: Account, bytes: usize) -> u64 {
-        debug_assert_ne!(class, Class::Space, "nothing serves such a waiter");
+    pub(super) fn queue(&mut self, class: BudgetClass, account: Account, bytes: usize) -> u64 {
+        debug_assert_ne!(class, BudgetClass::Space, "nothing serves such a waiter");
         self.last_ticket += 1;
         self.waiting_bytes[class as usize] += bytes;
 
@@ -180,7 +180,7 @@ impl Ledger {
     }
 
     /// Removes a request that no longer waits. Returns false if it was already served.
-    pub(super) fn dequeue(&mut self, class: Class, account: Account, ticket: u64) -> bool {
+    pub(super) fn dequeue(&mut self, class: BudgetClass, account: Account, ticket: u64) -> bool {
         let Some(queue) = self.queues[class as usize].get_mut(&account) else {
             return false;
         };
@@ -202,12 +202,12 @@ impl Ledger {
     /// Serves the next waiter if enough bytes are free, and returns its ticket. If they are not, smaller requests of
     /// the same class do not overtake that waiter.
     pub(super) fn next(&mut self) -> Option<u64> {
-        [Class::Input, Class::Small, Class::Large]
+        [BudgetClass::Input, BudgetClass::Small, BudgetClass::Large]
             .into_iter()
             .find_map(|class| self.serve_class(class))
     }
 
-    fn serve_class(&mut self, class: Class) -> Option<u64> {
+    fn serve_class(&mut self, class: BudgetClass) -> Option<u64> {
         let queues = &self.queues[class as usize];
         let (account, Waiting { ticket, bytes }) = queues
             .iter()

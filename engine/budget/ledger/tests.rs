@@ -20,24 +20,24 @@ const C: Account = Account {
 
 #[derive(Clone, Debug)]
 enum Step {
-    Want(usize, Class, usize),
+    Want(usize, BudgetClass, usize),
     /// Finishes the request at this index, modulo their number. Holders finish before waiters.
     Done(usize),
 }
 
 fn step() -> impl Strategy<Value = Step> {
     let class = prop_oneof![
-        Just(Class::Small),
-        Just(Class::Large),
-        Just(Class::Input),
-        Just(Class::Space)
+        Just(BudgetClass::Small),
+        Just(BudgetClass::Large),
+        Just(BudgetClass::Input),
+        Just(BudgetClass::Space)
     ];
     let want = (0usize..6, class, 1usize..=16).prop_map(|(account, class, bytes)| {
         let unit = match class {
-            Class::Input => 8 << 10,
-            Class::Small => SMALL_BLOB_BYTES / 16,
-            Class::Large => BODY_BUDGET_BYTES / 160,
-            Class::Space => SPACE_BUDGET_BYTES / 40,
+            BudgetClass::Input => 8 << 10,
+            BudgetClass::Small => SMALL_BLOB_BYTES / 16,
+            BudgetClass::Large => BODY_BUDGET_BYTES / 160,
+            BudgetClass::Space => SPACE_BUDGET_BYTES / 40,
         };
         Step::Want(account, class, bytes * unit)
     });
@@ -57,8 +57,8 @@ proptest! {
         steps in prop::collection::vec(step(), 1..400),
     ) {
         let mut ledger = Ledger::default();
-        let mut held: Vec<(Account, Class, usize)> = Vec::new();
-        let mut waiting: Vec<(u64, Account, Class, usize)> = Vec::new();
+        let mut held: Vec<(Account, BudgetClass, usize)> = Vec::new();
+        let mut waiting: Vec<(u64, Account, BudgetClass, usize)> = Vec::new();
         let ending = std::iter::repeat_n(Step::Done(0), steps.len());
         for step in steps.into_iter().chain(ending) {
             match step {
@@ -70,7 +70,7 @@ proptest! {
                     prop_assert!(taken || others || ledger.free(class) < bytes, "refused despite room");
                     match taken {
                         true => held.push((account, class, bytes)),
-                        false if class == Class::Space => {}
+                        false if class == BudgetClass::Space => {}
                         false => waiting.push((ledger.queue(class, account, bytes), account, class, bytes)),
                     }
                 }
@@ -84,7 +84,7 @@ proptest! {
                 }
                 Step::Done(_) => {}
             }
-            let of = |held: &[(Account, Class, usize)], account: Account| -> (usize, usize) {
+            let of = |held: &[(Account, BudgetClass, usize)], account: Account| -> (usize, usize) {
                 let bodies = || held.iter().filter(|(_, class, _)| class.is_body());
                 let credential = bodies().filter(|(other, ..)| other.credential == account.credential);
                 let address = bodies().filter(|(other, ..)| *other == account);
@@ -99,44 +99,44 @@ proptest! {
                 held.push((account, class, bytes));
             }
             let sum = |class| held.iter().filter(|held| held.1 == class).map(|held| held.2).sum::<usize>();
-            for class in [Class::Input, Class::Small, Class::Large, Class::Space] {
+            for class in [BudgetClass::Input, BudgetClass::Small, BudgetClass::Large, BudgetClass::Space] {
                 prop_assert_eq!(ledger.held(class), sum(class));
                 let waits: usize = waiting.iter().filter(|wait| wait.2 == class).map(|wait| wait.3).sum();
                 prop_assert_eq!(ledger.waiting(class), waits);
             }
-            prop_assert!(sum(Class::Input) <= INPUT_BUDGET_BYTES);
-            prop_assert!(sum(Class::Space) <= SPACE_BUDGET_BYTES);
-            prop_assert!(sum(Class::Large) <= BODY_BUDGET_BYTES - SMALL_RESERVE_BYTES);
-            prop_assert!(sum(Class::Small) + sum(Class::Large) <= BODY_BUDGET_BYTES);
-            prop_assert!(ledger.free(Class::Small) + sum(Class::Small) >= SMALL_RESERVE_BYTES);
+            prop_assert!(sum(BudgetClass::Input) <= INPUT_BUDGET_BYTES);
+            prop_assert!(sum(BudgetClass::Space) <= SPACE_BUDGET_BYTES);
+            prop_assert!(sum(BudgetClass::Large) <= BODY_BUDGET_BYTES - SMALL_RESERVE_BYTES);
+            prop_assert!(sum(BudgetClass::Small) + sum(BudgetClass::Large) <= BODY_BUDGET_BYTES);
+            prop_assert!(ledger.free(BudgetClass::Small) + sum(BudgetClass::Small) >= SMALL_RESERVE_BYTES);
         }
         prop_assert!(held.is_empty() && waiting.is_empty());
-        prop_assert_eq!(ledger.free(Class::Small), BODY_BUDGET_BYTES);
+        prop_assert_eq!(ledger.free(BudgetClass::Small), BODY_BUDGET_BYTES);
     }
 }
 
 #[test]
 fn a_small_body_is_served_however_much_large_bodies_hold_and_wait_for() {
     let mut ledger = Ledger::default();
-    while ledger.try_take(Class::Large, A, 1 << 20) {}
-    ledger.queue(Class::Large, A, 1 << 20);
-    assert!(ledger.try_take(Class::Small, B, 4096));
-    assert!(ledger.try_take(Class::Small, A, 4096));
+    while ledger.try_take(BudgetClass::Large, A, 1 << 20) {}
+    ledger.queue(BudgetClass::Large, A, 1 << 20);
+    assert!(ledger.try_take(BudgetClass::Small, B, 4096));
+    assert!(ledger.try_take(BudgetClass::Small, A, 4096));
 }
 
 #[test]
 fn the_credential_and_then_the_address_that_holds_least_is_served_next() {
     let mut ledger = Ledger::default();
-    let large = ledger.free(Class::Large);
-    assert!(ledger.try_take(Class::Large, A, large - 30));
-    assert!(ledger.try_take(Class::Large, B, 20));
-    assert!(ledger.try_take(Class::Large, C, 10));
-    let first_of_a = ledger.queue(Class::Large, A, 10);
-    let second_of_a = ledger.queue(Class::Large, A, 10);
-    let of_b = ledger.queue(Class::Large, B, 10);
-    let of_c = ledger.queue(Class::Large, C, 10);
+    let large = ledger.free(BudgetClass::Large);
+    assert!(ledger.try_take(BudgetClass::Large, A, large - 30));
+    assert!(ledger.try_take(BudgetClass::Large, B, 20));
+    assert!(ledger.try_take(BudgetClass::Large, C, 10));
+    let first_of_a = ledger.queue(BudgetClass::Large, A, 10);
+    let second_of_a = ledger.queue(BudgetClass::Large, A, 10);
+    let of_b = ledger.queue(BudgetClass::Large, B, 10);
+    let of_c = ledger.queue(BudgetClass::Large, C, 10);
     assert_eq!(ledger.next(), None);
-    ledger.release(Class::Large, A, 40);
+    ledger.release(BudgetClass::Large, A, 40);
     let served: Vec<u64> = std::iter::from_fn(|| ledger.next()).collect();
     assert_eq!(served, [of_c, of_b, first_of_a, second_of_a]);
 }
@@ -149,8 +149,8 @@ fn accounts_that_hold_nothing_are_forgotten() {
             credential: address,
             address,
         };
-        assert!(ledger.try_take(Class::Small, account, 1));
-        ledger.release(Class::Small, account, 1);
+        assert!(ledger.try_take(BudgetClass::Small, account, 1));
+        ledger.release(BudgetClass::Small, account, 1);
     }
     assert!(
         ledger.accounts.len() <= IDLE_ACCOUNTS + 1 && ledger.credentials.len() <= IDLE_ACCOUNTS + 1

@@ -15,7 +15,7 @@ use super::reader::read_located;
 use super::request::{DRIVE_MISSING, StoreRequest};
 use super::writer::LocalWriter;
 use super::{Blocks, Hold, LocalDrive, ShardStore, SmallShard};
-use crate::budget::Class;
+use crate::budget::BudgetClass;
 use crate::buf::Buf;
 use crate::drives::{IoSource, UnconfirmedShard};
 use crate::error::{Error, Result};
@@ -255,7 +255,7 @@ async fn write(shards: &ShardStore, channel: &mut Channel, write: Write) -> Resu
                 ));
             }
 
-            let held = holder.try_acquire(Class::Large, len);
+            let held = holder.try_acquire(BudgetClass::Large, len);
             let is_budgeted = held.is_some();
             let extent_bytes = holder.extent_bytes(received);
             let blocks = Blocks {

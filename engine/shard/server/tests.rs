@@ -273,7 +273,8 @@ fn no_requests_make_the_handlers_panic_leak_or_damage_the_store() {
         }
         assert!(shards.0.pins.0.borrow().is_empty());
         until(|| {
-            shards.budget().held(Class::Space) == 0 && shards.budget().free() == BODY_BUDGET_BYTES
+            shards.budget().held(BudgetClass::Space) == 0
+                && shards.budget().free() == BODY_BUDGET_BYTES
         })
         .await;
         shards.home().release_leases();

@@ -18,7 +18,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use engine::blob::read::{BlobReader, locate};
-use engine::budget::{BudgetHolder, BudgetPermit, Class};
+use engine::budget::{BudgetClass, BudgetHolder, BudgetPermit};
 use engine::ids::DataId;
 use engine::io::spawn;
 use engine::limits::{LOCATED_PARTS, SMALL_BLOB_BYTES};
@@ -267,7 +267,7 @@ impl ObjectStream {
         if count > LOCATE_CONCURRENCY {
             let bytes = self.version.blobs.len() * size_of::<BlobRecord>()
                 + window * size_of::<LocatedShard>();
-            self.held = Some(self.holder.acquire(Class::Large, bytes).await?);
+            self.held = Some(self.holder.acquire(BudgetClass::Large, bytes).await?);
         }
         self.located.reserve_exact(window);
         Ok(())

@@ -146,7 +146,7 @@ fn stored_parts(service: &Service) -> usize {
 /// Whether all body memory has been released.
 fn memory_is_free(service: &Service) -> bool {
     let budget = service.shard_store.budget();
-    budget.held(Class::Small) + budget.held(Class::Large) == 0
+    budget.held(BudgetClass::Small) + budget.held(BudgetClass::Large) == 0
 }
 
 /// Commits a version under the key `long`. Returns it as it was stored.

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use engine::budget::{BudgetHolder, BudgetPermit, Class, Demand};
+use engine::budget::{BudgetClass, BudgetHolder, BudgetPermit, Demand};
 use engine::io::{Stream, now, yield_if_needed, yield_now};
 use engine::limits::FREE_INPUT_BYTES;
 use raft::CancellationToken;
@@ -335,7 +335,7 @@ impl Wire {
         if bytes > FREE_INPUT_BYTES && charged_bytes < bytes {
             // Release the old permit first, so that its bytes count as free.
             self.input_held = None;
-            self.input_held = self.holder.try_acquire(Class::Input, bytes);
+            self.input_held = self.holder.try_acquire(BudgetClass::Input, bytes);
             if self.input_held.is_none() {
                 return Err(io::ErrorKind::ResourceBusy.into());
             }

@@ -147,18 +147,18 @@ fn consumed_input_is_released_from_the_budget() {
         let budget = Budget::new();
         let (mut wire, mut client) = connected(&budget).await;
         receive(&mut wire, &mut client, 60_000).await;
-        assert!(budget.held(Class::Input) >= 60_000);
+        assert!(budget.held(BudgetClass::Input) >= 60_000);
         wire.consume(20_000);
         wire.begin(20_000).unwrap();
-        assert!(budget.held(Class::Input) >= 60_000);
+        assert!(budget.held(BudgetClass::Input) >= 60_000);
         wire.consume(40_000);
         assert_eq!(
-            budget.held(Class::Input),
+            budget.held(BudgetClass::Input),
             20_000,
             "the head must still be charged"
         );
         wire.end_request();
-        assert_eq!(budget.held(Class::Input), 0);
+        assert_eq!(budget.held(BudgetClass::Input), 0);
     })
     .unwrap();
 }

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use engine::budget::Class;
+use engine::budget::BudgetClass;
 use engine::io::{Instant, now, sleep, timeout, unix_ms};
 use futures_lite::future;
 use raft::metadata::EventPage;
@@ -197,7 +197,7 @@ async fn send_page(
 ) -> S3Result<bool> {
     let service = ex.service.clone();
     let bucket = ex.bucket()?.to_owned();
-    let mut memory = ex.holder.acquire(Class::Large, PAGE_BYTES).await?;
+    let mut memory = ex.holder.acquire(BudgetClass::Large, PAGE_BYTES).await?;
     let page = ex
         .scan(
             service

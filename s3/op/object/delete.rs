@@ -447,7 +447,7 @@ fn command_for_entry(
 mod tests {
     use std::pin::pin;
 
-    use engine::budget::Class;
+    use engine::budget::BudgetClass;
     use futures_lite::future::poll_once;
 
     use crate::iam::principal::Principal;
@@ -503,7 +503,7 @@ mod tests {
             let budget = service.shard_store.budget();
             let _all = budget
                 .holder()
-                .try_acquire(Class::Small, budget.free())
+                .try_acquire(BudgetClass::Small, budget.free())
                 .unwrap();
             drop(commands);
             let (head, body) = reply.await;

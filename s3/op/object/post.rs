@@ -6,7 +6,7 @@
 use std::ops::RangeInclusive;
 
 use engine::blob::write::BlobWriter;
-use engine::budget::{BudgetPermit, Class};
+use engine::budget::{BudgetClass, BudgetPermit};
 use engine::hash::Plan;
 use engine::limits::SMALL_BLOB_BYTES;
 use raft::state::record::VersionRecord;
@@ -64,9 +64,9 @@ impl Buffer {
     async fn new(ex: &mut Exchange<'_, '_>) -> S3Result<Buffer> {
         ex.body.ready().await?;
         let class = if FIELDS_BYTES_MAX <= SMALL_BLOB_BYTES {
-            Class::Small
+            BudgetClass::Small
         } else {
-            Class::Large
+            BudgetClass::Large
         };
         let _memory = ex.holder.acquire(class, FIELDS_BYTES_MAX).await?;
         Ok(Buffer {

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::budget::Class as MemoryClass;
+use engine::budget::BudgetClass;
 use engine::io::{self, sleep};
 use engine::segment::{Stats, Store};
 use engine::shard::ShardStore;
@@ -110,8 +110,8 @@ fn core_stats(sources: &Sources) -> CoreStats {
         buffers_used_bytes: (budget.memory().bodies - sources.shards.budget_free()) as u64,
         buffers_limit_bytes: budget.memory().bodies as u64,
         shortages: budget.shortages(),
-        input_used_bytes: budget.held(MemoryClass::Input) as u64,
-        reserved_bytes: budget.held(MemoryClass::Space) as u64,
+        input_used_bytes: budget.held(BudgetClass::Input) as u64,
+        reserved_bytes: budget.held(BudgetClass::Space) as u64,
         corrupt_reads: sources.shards.corrupt_reads(),
         busy,
         total,
