@@ -67,7 +67,8 @@ struct Queue {
     skipped: Cell<u32>,
 }
 
-/// One body's MD5 and SHA-256 state, and its pending buffer.
+/// One body's MD5 and SHA-256 state, and its pending buffer. While a batch is hashed, each of its digests occupies one
+/// SIMD lane.
 #[derive(Default)]
 struct Lane {
     md5: Option<Md5>,
@@ -120,7 +121,7 @@ impl Job {
     }
 }
 
-/// The SHA-256 of each signed chunk of a body.
+/// The SHA-256 of each signed chunk of a body. With the `aws-chunked` encoding, the client signs each chunk separately.
 struct Chunks {
     /// The states of the chunks that end within the bytes being added, and of the chunk that follows them.
     open: SmallVec<Sha256, 2>,
@@ -226,7 +227,7 @@ impl Queue {
     /// alone would take, so it costs at most as much as it could save. Deferred buffers wait longer, which costs
     /// nothing.
     async fn gather(&self) {
-        // A new task runs immediately, so yield to let the tasks that are already ready go first.
+        // Yield, so that the requests that are ready to run can add their buffers first.
         io::yield_now().await;
         while self.all_deferred() {
             self.changed.wait().await;
@@ -243,7 +244,7 @@ impl Queue {
             return;
         }
 
-        // MD5 takes somewhat more than a nanosecond per byte.
+        // Wait one nanosecond per byte. MD5 takes somewhat longer than that.
         let _ = io::timeout(Duration::from_nanos(longest as u64), self.completed()).await;
 
         // If the wait brought no buffer, skip the next waits, with exponential backoff.
@@ -359,8 +360,8 @@ fn advance(lanes: &[SharedLane]) -> bool {
     has_more
 }
 
-/// Completes all jobs in one pass, and returns true. Returns false without hashing anything unless there are only a few
-/// jobs, and each needs MD5 and one SHA-256.
+/// The fast path for at most [`stitch::BODIES_MAX`] jobs that each need MD5 and one SHA-256: completes them in one
+/// pass, and returns true. For any other batch, returns false without hashing anything.
 fn add_stitched(lanes: &mut [RefMut<'_, Lane>]) -> bool {
     if lanes.len() > stitch::BODIES_MAX
         || !stitch::is_available()

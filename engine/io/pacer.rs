@@ -2,7 +2,8 @@
 //!
 //! A commit that starts as soon as the previous one ends finds few records, because most writers have not yet submitted
 //! their next record. With many writers, a short wait makes batches several times as large, and each batch costs one
-//! write, one sync and one round of wake-ups. The first of many writers after a pause does not wait.
+//! write, one sync and one round of wake-ups. The wait is measured from the start of the previous batch, so the first
+//! batch after a pause does not wait.
 //!
 //! With few clients, a batch never waits. The writers that it would wait for are then in another stage of their
 //! requests, so the core would be idle during the wait.
@@ -32,8 +33,8 @@ const COMMITS_PER_INTERVAL: u32 = 12;
 /// One core's number of writers, in a cache line of its own.
 type Counter = Arc<CachePadded<AtomicUsize>>;
 
-/// Counts the writers of one log across all cores. Clones share a counter, so each core should get its own handle from
-/// [`Writers::for_another_core`].
+/// Counts the writers of one log (the Raft log, or a store's log segments) across all cores. Clones share a counter, so
+/// each core should get its own handle from [`Writers::for_another_core`].
 #[derive(Clone, Debug)]
 pub struct Writers {
     own: Counter,
@@ -120,8 +121,8 @@ impl Pacer {
         writers * 3 / 4
     }
 
-    /// Returns how long a batch may still wait for more records. The wait ends at most 6 ms after the previous batch
-    /// started.
+    /// Returns how long a batch may still wait for more records. The wait ends at most 6 ms after the
+    /// previous batch started.
     pub fn time_left(&self) -> Duration {
         self.last_batch_start
             .get()

@@ -20,8 +20,8 @@ pub struct Group {
     pub profile: Profile,
     /// Whether the blobs are small, and therefore stored as copies.
     pub is_small: bool,
-    /// Whether the blobs were written while drives were down, with a profile other than the
-    /// cluster's at that time.
+    /// Whether the blobs are *provisional*: they were written with another profile than the cluster's, normally because
+    /// too few drives were writable. Repair re-encodes them.
     pub is_provisional: bool,
     /// Whether the blobs belong on the opposite class of drives from the one that their size implies.
     pub has_other_class: bool,
@@ -88,8 +88,8 @@ impl Group {
             .map(|(_, drive)| *drive)
     }
 
-    /// Returns the number of intact shards on `available` drives, minus k. The blobs are readable if the result is not
-    /// negative.
+    /// Returns the *margin*: the number of intact shards on `available` drives, minus k. The blobs can lose that many
+    /// more shards, and are readable if the margin is not negative.
     pub fn margin(&self, available: impl Fn(DriveId) -> bool) -> i32 {
         self.intact().filter(|drive| available(*drive)).count() as i32 - i32::from(self.profile.k)
     }

@@ -153,8 +153,9 @@ impl Profile {
             && (self.m > 0 || self.k == 1)
     }
 
-    /// The basic profile for this many nodes, or for a single node with this many drives (0 counts as 1). The default
-    /// may be twice as wide; see [`layout::Layout::profile`].
+    /// The basic profile for this many nodes, or for a single node with this many drives (0 counts as 1). If the basic
+    /// profile has one parity shard and the nodes have enough drives, the [default](layout::Layout::profile) has twice
+    /// as many data and parity shards.
     pub const fn for_nodes(nodes: usize) -> Profile {
         match nodes {
             0 | 1 => Profile { k: 1, m: 0 },

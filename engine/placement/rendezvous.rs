@@ -5,11 +5,13 @@
 //! often. So a new drive takes its share from all others, and nothing else changes. Only integer arithmetic and the
 //! basic operations of IEEE 754 are used, so every node computes the same order.
 //!
-//! A blob takes several drives, but only a limited number from one failure domain. With plain
-//! weights the small drives and domains would therefore get more than their share. The weights are
-//! adjusted to remove this bias. For some constant t, a drive or domain whose weight is w is among
-//! the nearest with a probability of about 1 - e^(-tw) (Rosén 1997, "Asymptotic theory for order
-//! sampling"), which can be solved for w.
+//! A blob takes several drives, but only a limited number from one failure domain. With plain weights the small drives
+//! and domains would therefore get more than their share. The weights are adjusted to remove this bias. For some
+//! constant t, a drive or domain whose weight is w is among the nearest with a probability of about 1 - e^(-tw) (Rosén
+//! 1997, "Asymptotic theory for order sampling"), which can be solved for w.
+//!
+//! Here, a *unit* is a drive or a failure domain from which a blob takes at most one shard. A *group* is a wider
+//! failure domain, from which a blob takes a limited number of shards. It has nothing to do with placement groups.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -31,7 +33,7 @@ pub(super) struct RankedDrive {
     pub(super) id: DriveId,
     /// The corrected weight.
     pub(super) weight: u64,
-    /// Preferred drives come before all others.
+    /// Whether the drive has the blob's class. Such drives come before all others.
     pub(super) is_preferred: bool,
 }
 
@@ -108,7 +110,8 @@ pub(super) fn correct_weights(
         groups.values().map(|units| share(units, scale)).sum()
     });
 
-    // If every group is used to its limit, or there is only one, a unit competes only within its group.
+    // Find the scale for each group at which its units get the group's share. If every group is used to its limit, or
+    // there is only one group, a unit competes only within its group.
     let is_independent =
         groups.len() == 1 || groups.values().map(capacity).sum::<f64>() <= shards as f64;
     let mut scales = BTreeMap::new();
@@ -120,7 +123,8 @@ pub(super) fn correct_weights(
         };
         let target_shards = share(units, share_scale).min(capacity(units) * PROBABILITY_MAX);
         let is_plain = shards == 1 || (is_independent && capacity(units) == 1.0);
-        // For small probabilities, the correction leaves the ratios of the weights as they are.
+        // Where only one unit is chosen, plain weights have no bias. Solve for a tiny probability there, for which the
+        // correction leaves the ratios of the weights as they are.
         let target_shards = if is_plain {
             target_shards / 1024.0
         } else {
@@ -132,6 +136,8 @@ pub(super) fn correct_weights(
         scales.insert(*group, scale);
     }
 
+    // Solve 1 - e^(-tw) = probability for w. Only the ratios of the weights matter, so the base of the logarithm and
+    // the shift by 16 bits have no effect on the order. A unit's drives share its weight in proportion to their own.
     let mut weights = Vec::with_capacity(candidates.len());
     for candidate in candidates {
         let unit_weight = groups[&candidate.group][&candidate.unit];
@@ -178,6 +184,7 @@ fn expected_shards<'a>(
 /// Returns the scale of the weights at which an increasing `function` reaches `target`. If the function never does,
 /// returns a scale that saturates every weight.
 fn solve(target: f64, function: impl Fn(f64) -> f64) -> f64 {
+    // Find an upper bound within a factor of 16 of the solution, and then bisect.
     let mut high = 64.0;
     while high > f64::MIN_POSITIVE && function(high / 16.0) >= target {
         high /= 16.0;

@@ -5,13 +5,14 @@
 //! failure can be tolerated is ignored, so that it harms neither the tolerance of a narrower level nor the balance of
 //! the drives.
 //!
-//! Each level has a *threshold*: the number of shards that one of its domains holds before it is *crowded*. With a
-//! threshold of θ and an *excess* of e shards beyond it, any t domains hold at most tθ + e shards, and for some θ that
-//! bound is exact. `best_thresholds` tries the possible thresholds, once for all partitions.
+//! Each level has a *threshold*: the number of shards that one of its domains holds before it is *crowded*. The
+//! *excess* is the number of a blob's shards beyond the threshold, summed over the domains of the level. With a
+//! threshold of θ and an excess of e, any t domains hold at most tθ + e shards, and for some θ that bound is exact.
+//! `best_thresholds` tries the possible thresholds, once for all partitions.
 //!
 //! For given thresholds, choosing the least crowded drive for each shard in turn minimises the excess, because the
-//! domains nest. Any other placement can reach that minimum by moving single shards, and each such move lowers the
-//! excess.
+//! domains *nest*: each lies within one domain of the next wider level. Any other placement can reach that minimum by
+//! moving single shards, and each such move lowers the excess.
 //!
 //! The result is optimal for up to four parity shards, unless a host has nodes in several zones. In the other cases, a
 //! narrower level may tolerate fewer failures than it could. The tolerance of a stored blob is always computed from its
@@ -41,10 +42,10 @@ pub(super) type Thresholds = [Option<u8>; LEVELS];
 /// For each level, the number of domains that may fail.
 pub(super) type Tolerated = [u8; LEVELS];
 
-/// Positions of drives in a layout.
+/// Indexes into a layout's list of drives.
 pub(super) type Positions = SmallVec<usize, 8>;
 
-/// The cost of placing one more shard on a drive. Less is better.
+/// The cost of placing one more shard on a drive. Less is better, and the fields are compared from first to last.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Crowding {
     /// The shard would exceed the [`Limit`].
@@ -174,6 +175,7 @@ impl Spread<'_> {
             return ([0; LEVELS], self.thresholds);
         }
 
+        // Try each threshold, highest first, and keep those that tolerate the most failures on this level.
         let mut options = Vec::new();
         for threshold in (1..=profile.m).rev() {
             let mut option = self;
@@ -192,7 +194,8 @@ impl Spread<'_> {
 
         options.retain(|(tolerated, _)| *tolerated == max_tolerated);
         if max_tolerated == 1 {
-            // The highest threshold allows every placement that tolerates one failure.
+            // The highest threshold allows every placement that tolerates one failure, so a lower one cannot help the
+            // narrower levels.
             options.truncate(1);
         }
 

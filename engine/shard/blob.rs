@@ -1,4 +1,7 @@
-//! Describes a blob and its shards: their layout, their names, and the contents of small ones.
+//! Describes a blob and its shards: their erasure coding, their names, and the contents of small ones.
+//!
+//! Payload is *framed* once it is cut into blocks, each with a trailer that holds its checksum ([`crate::frame`]). A
+//! *stripe* consists of the blocks with the same index in each shard.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,7 +14,7 @@ use crate::ids::DataId;
 use crate::limits::{BLOCK_BYTES, SMALL_BLOB_BYTES};
 use crate::placement::{DriveId, Partition, Profile};
 
-/// The id and layout of a blob; stored with the object's metadata.
+/// The id, profile and size of a blob; stored with the object's metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlobRef {
     /// The blob.
@@ -65,7 +68,8 @@ impl BlobRef {
         (stripes.end - stripes.start - 1) as usize * BLOCK_BYTES + block_len(last)
     }
 
-    /// Returns the position of payload block `block`, as covered by its checksum.
+    /// Returns the id that the checksum of payload block `block` covers: its blob, its shard, and its index in that
+    /// shard.
     pub(crate) fn place(&self, block: u64) -> BlockId {
         let Position { shard, stripe } = Position::of_block(self.profile, block);
         BlockId {
@@ -107,7 +111,8 @@ pub(super) struct StoredShard {
     pub(super) is_damaged: bool,
 }
 
-/// A small blob that is framed but not yet stored. It travels with the command that commits it.
+/// A small blob that is framed in memory, but not yet stored. It is stored just before the command that refers to it is
+/// committed. Its bytes do not go through Raft.
 #[derive(Debug)]
 pub struct SmallBlob {
     /// The header of the blob's record.
@@ -117,7 +122,7 @@ pub struct SmallBlob {
 }
 
 impl SmallBlob {
-    /// The blob's id and layout.
+    /// The blob's id, profile and size.
     pub fn blob_ref(&self) -> BlobRef {
         let header = &self.header;
         BlobRef {
@@ -133,7 +138,7 @@ impl SmallBlob {
     }
 }
 
-/// A shard that is stored as one record of a log. Its clones share the blocks.
+/// A shard that is stored as one record of a log segment. Its clones share the blocks.
 #[derive(Clone, Debug)]
 pub struct SmallShard {
     /// The header of the record.

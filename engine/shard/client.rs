@@ -1,8 +1,11 @@
-//! Client side of the shard protocol: writes, reads, pins and deletes shards on another node over a link (a multiplexed
-//! connection). It is the remote counterpart of [`super::writer`] and [`super::reader`].
+//! Client side of the shard protocol: writes, reads, [pins](super::pin) and deletes shards on another node. It is the
+//! remote counterpart of [`super::writer`] and [`super::reader`].
+//!
+//! Requests travel over a [link](crate::transport::link), a multiplexed connection. A pin or the write of a large shard
+//! occupies a *stream*, one of the link's limited number of long-lived channels.
 //!
 //! Every wait for the peer times out after [`PEER_TIMEOUT`]. A write is also aborted as soon as the peer reports a disk
-//! fault, or is skipped because its links keep failing.
+//! fault, or is [skipped](crate::transport::peer_health) because its links keep failing.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -35,7 +38,8 @@ use crate::transport::link_pool::Links;
 pub struct RemoteDrive {
     pub id: DriveId,
     links: Links,
-    /// Whether the node was already skipped when this client was created. If so, the caller has no better choice.
+    /// Whether the node was already skipped when this client was created. The caller has then chosen it for lack of a
+    /// better node.
     is_last_resort: bool,
 }
 
@@ -75,8 +79,8 @@ async fn send(channel: &mut Channel, message: Message) -> Result<()> {
     Err(link_error(end))
 }
 
-/// Returns a no-op request with `bytes` of bulk, to test a link. Every version answers it and
-/// ignores the bulk.
+/// Returns a request that does nothing and carries `bytes` bytes of padding, to test a link. Every version of Hamster
+/// answers it and ignores the padding.
 pub(super) fn probe_request(bytes: usize) -> Message {
     let mut bulk = Buf::with_capacity(bytes);
     bulk.set_len(bytes);
@@ -98,7 +102,8 @@ impl RemoteDrive {
         self.links.link(self.id.node()).ok_or(Error::Unreachable)
     }
 
-    /// Returns how long to wait for a read before hedging it; [`Duration::MAX`] if the node is unreachable.
+    /// Returns how long to wait for a read before hedging it with a read of another shard; [`Duration::MAX`] if the
+    /// node is unreachable.
     pub(super) fn hedge_delay(&self) -> Duration {
         self.links.hedge_delay(self.id.node())
     }
@@ -108,7 +113,7 @@ impl RemoteDrive {
         self.link().map_or(0, |link| link.bandwidth_delay())
     }
 
-    /// Whether the node is down or skipped, or the drive is faulty or slow.
+    /// Whether the node is down or skipped, or the drive is faulty, opening, slow, unstable or corrupting.
     pub(super) fn is_avoided(&self) -> bool {
         self.links.is_skipped(self.id.node()) || self.is_down_or_faulty()
     }
@@ -125,7 +130,8 @@ impl RemoteDrive {
             .is_none_or(|link| link.drive_status(self.id.number()).is_avoided())
     }
 
-    /// Whether to stop waiting for a write. A last-resort write continues on a skipped node.
+    /// Whether to stop waiting for a write. A write to a node that was chosen as a last resort continues although the
+    /// node is skipped.
     fn should_abort_write(&self) -> bool {
         if self.is_last_resort {
             self.is_down_or_faulty()
@@ -163,7 +169,8 @@ impl RemoteDrive {
         Ok(())
     }
 
-    /// Returns the subset of `blobs` whose writes are still in flight on the peer, which must have created them.
+    /// Returns the subset of `blobs` whose writes are still [in flight](super::in_flight) on the peer, which must have
+    /// created them.
     pub(super) async fn filter_in_flight(&self, blobs: &[DataId]) -> Result<Vec<DataId>> {
         let mut in_flight = Vec::new();
         for batch in blobs.chunks(IDS_PER_REQUEST) {
@@ -330,7 +337,8 @@ impl RemoteWriter {
 
     /// Makes the shard durable and publishes it. Must not be called after a failed append.
     pub(super) async fn finish(self, blob: BlobHeader) -> Result<()> {
-        // A blob of a few blocks leaves some shards empty.
+        // A blob of a few blocks leaves some shards empty. No stream was opened for those, so only check that the node
+        // is reachable.
         let Some(mut channel) = self.channel else {
             return self.drive.link().map(drop);
         };
@@ -348,7 +356,7 @@ impl RemoteWriter {
     }
 }
 
-/// Maximum number of retries when reading a small blob, whose record may just have moved.
+/// Maximum number of retries when reading a small blob, whose record compaction may just have moved.
 const MAX_RETRIES: u8 = 2;
 
 /// Reads one shard from another node.
@@ -412,7 +420,8 @@ impl RemoteReader {
             return self.read_unpinned(stripes).await;
         }
 
-        // Without a free stream the shard is read unpinned, which fails only if it is deleted meanwhile.
+        // Pin and read concurrently. Without a free stream the shard is read unpinned, which fails only if it is
+        // deleted meanwhile.
         let (_is_pinned, blocks) = try_zip(self.try_hold(), self.read_unpinned(stripes)).await?;
         Ok(blocks)
     }

@@ -1,4 +1,5 @@
-//! One core's view of the cluster: its layout, which drives work, and how to reach the drives that hold a blob.
+//! One core's view of the cluster: its [layout](crate::placement::layout), which drives work, and how to reach the
+//! drives that hold a blob.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -65,12 +66,12 @@ impl ClusterView {
         self.0.layout.borrow().clone()
     }
 
-    /// This core's budget for commits that do not wait for a straggler.
+    /// This core's budget for commits that do not wait for a [straggler](super::stragglers).
     pub(super) fn stragglers(&self) -> &StragglerBudget {
         &self.0.stragglers
     }
 
-    /// Returns the number of slow shards that this core's writes have left to repair.
+    /// Returns the number of slow shards that this core's writes did not wait for, and that repair must therefore add.
     pub fn straggler_shards(&self) -> u64 {
         self.stragglers().left_behind.get()
     }
@@ -113,13 +114,16 @@ impl ClusterView {
 
     /// Decides whether the metadata is full, and records the result for all cores.
     ///
-    /// The metadata is full once a voter is out of space for it, unless the reachable `voters` that have space are a
-    /// majority. Without such a majority, more metadata would cost the cluster its quorum. The same rule also applies
-    /// to the set of all nodes, because a node that cannot store the metadata cannot serve requests.
+    /// The metadata is full if both of these hold:
+    /// - At least one of the `voters` is out of space for metadata.
+    /// - The reachable voters that have space are not a majority, so more metadata would cost the cluster its quorum.
+    ///
+    /// It is also full if the same holds for the set of all nodes, because a node that cannot store the metadata cannot
+    /// serve requests.
     pub fn check_metadata_space(&self, voters: &[u64]) {
         let drives = self.0.local.node_drives();
 
-        // `None` stands for a node that is down.
+        // For each node, whether it is out of space. `None` stands for a node that is down.
         let mut lacks_space = BTreeMap::new();
         for drive in self.layout().drives() {
             let status = self.drive_status(drive.id);

@@ -12,8 +12,8 @@ impl ShardStore {
         self.0.corrupt_reads.get()
     }
 
-    /// Logs and counts a failed read of a shard, and asks the shard's node to verify it. The client may not notice the
-    /// failure if another shard replaces it.
+    /// Logs a failed read of a shard. If the shard may be missing or corrupt, also asks its node to verify it. The
+    /// client may not notice the failure, because another shard can replace this one.
     pub(crate) fn note_failed_read(&self, shard: &ShardReader, error: &Error) {
         let drive = shard.drive();
         let blob = shard.blob().data_id;

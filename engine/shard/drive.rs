@@ -169,7 +169,7 @@ impl ShardWriter {
         }
     }
 
-    /// Releases the memory of blocks that were sent, because the client has stalled.
+    /// Releases the budget permit of the blocks that were last sent to a peer, because the client has stalled.
     pub(crate) fn park(&mut self) {
         if let ShardWriter::Remote(writer) = self {
             writer.sending = None;
@@ -185,7 +185,7 @@ impl ShardWriter {
     }
 
     /// Starts appending `len` bytes of blocks. If that needs a new local extent, `extent_bytes` are reserved for it and
-    /// charged to `holder`.
+    /// charged to `holder`, the request's account in the [budget](crate::budget).
     pub(crate) async fn append(
         &mut self,
         holder: &Rc<BudgetHolder>,
@@ -301,7 +301,8 @@ impl ShardReader {
         }
     }
 
-    /// Sets whether reads of another node's shard pin it, which costs a stream and four messages.
+    /// Sets whether reads of another node's shard pin it. A pin costs four messages, and one of the link's limited
+    /// number of streams.
     pub(crate) fn pin_on_read(&self, pins: bool) {
         if let ShardReader::Remote(reader) = self {
             reader.pins.set(pins);
@@ -331,7 +332,7 @@ impl ShardReader {
         }
     }
 
-    /// Whether to retry a read that failed with `error`: a small blob may have moved.
+    /// Whether to retry a read that failed with `error`, because compaction may have moved the record of a small blob.
     pub(crate) fn should_retry(&self, error: &Error) -> bool {
         match self {
             ShardReader::Local(reader) => reader.should_retry(error),

@@ -25,12 +25,12 @@ pub struct Durable {
     blob: BlobRef,
     drives: DriveIds,
     is_kept: bool,
-    /// Protects the shards from orphan garbage collection.
+    /// Marks the blob as [in flight](super::in_flight), which protects its shards from orphan garbage collection.
     in_flight: Option<InFlightGuard>,
 }
 
-/// Keeps a blob in flight beyond one attempt to commit it, so that its writer can take the blob back if the command was
-/// not executed. Dropping a claim deletes nothing.
+/// Keeps a blob in flight (safe from orphan garbage collection) beyond one attempt to commit it. If the command was not
+/// executed, the blob's writer can then take the blob back. Dropping a claim deletes nothing.
 pub struct Claim {
     placement: Placement,
     blob: BlobRef,
@@ -70,7 +70,7 @@ impl Durable {
         }
     }
 
-    /// The blob's id and layout.
+    /// The blob's id, profile and size.
     pub fn blob(&self) -> BlobRef {
         self.blob
     }
@@ -80,8 +80,8 @@ impl Durable {
         &self.drives
     }
 
-    /// Whether the blob is in flight only while this guard exists. If so, the caller must wait for the outcome of its
-    /// commit.
+    /// Whether the blob is in flight only while this guard exists. If so, the caller must keep the guard until it knows
+    /// the outcome of the commit, because the shards could otherwise be deleted as orphans.
     pub fn is_tracked(&self) -> bool {
         self.in_flight.is_some()
     }
@@ -178,6 +178,8 @@ impl Placement {
     /// # Errors
     /// Returns the errors of [`super::LocalDrive::store`], or [`Error::Busy`] if too few copies became durable.
     pub async fn store(self, blob: SmallBlob) -> Result<Durable> {
+        // Write in a task of its own, which continues if the caller stops waiting. The guard is then dropped, and
+        // deletes the blob.
         let (sender, stored) = oneshot();
         io::spawn(async move {
             let guard = self.track_in_flight(blob.header.data_id);
@@ -296,7 +298,8 @@ fn note_failures(placement: &Placement, results: &ShardResults) {
 /// For each shard, whether it is durable.
 type ShardResults = SmallVec<Result<()>, 4>;
 
-/// Whether a blob on `drives` may be committed without the `missing` shards: bit i is shard i.
+/// Whether a blob on `drives` may be committed without the `missing` shards (bit i is shard i). The other shards must
+/// form a write quorum, and must survive every single failure that the whole blob would survive.
 fn can_do_without(
     cluster: &ClusterView,
     profile: Profile,
@@ -442,8 +445,9 @@ impl ShardWrites {
         !has_failure && can_do_without(cluster, profile, drives, self.missing())
     }
 
-    /// Waits for enough shards, and then for the grace period. Returns a permit if the remaining shards may be left
-    /// behind.
+    /// Waits until enough shards are durable, and then gives the other writes a [grace period](super::stragglers).
+    /// Returns a permit if some are still running and may be left behind; `None` if the caller must wait for all of
+    /// them.
     async fn wait_for_quorum(&mut self, placement: &Placement, blob: BlobRef) -> Option<Permit> {
         let cluster = placement.cluster()?;
         cluster.stragglers().count_write();
@@ -507,8 +511,7 @@ async fn join_shards(placement: &Placement, blob: BlobRef, mut writes: ShardWrit
     Joined::All(results)
 }
 
-/// Decides whether a write with these results succeeds. Returns the missing shards: bit i is shard
-/// i.
+/// Decides whether a write with these results succeeds. Returns the missing shards: bit i is shard i.
 fn acknowledge(profile: Profile, drives: &[DriveId], results: ShardResults) -> Result<u64> {
     let mut states: SmallVec<ShardState, 8> = SmallVec::new();
     let mut first_error = None;

@@ -16,7 +16,7 @@ use crate::io;
 use crate::segment::{Config, Location, PublishItem, SegmentClass, Store};
 use crate::transport::mesh::Replier;
 
-/// How often an idle core releases the leases that were dropped.
+/// How often an idle core releases the [leases](super::lease) that were dropped.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A peer may not overwrite a shard.
@@ -137,8 +137,8 @@ impl Home {
         self.0.executing.update(|count| count + 1);
         io::spawn(async move {
             let mut operation = pin!(home.execute(request));
-            // Reply as soon as the wait times out, because the reply frees one of the caller's permits, which its
-            // requests for other drives need too.
+            // Reply as soon as the wait times out. The reply frees one of the caller's [mesh](crate::transport::mesh)
+            // permits, which its requests for other drives need too.
             match deadline::wait_for_write(&disk, operation.as_mut()).await {
                 Ok(reply) => replier.send(MeshResponse::Store(reply)),
                 Err(error) => {
@@ -146,6 +146,8 @@ impl Home {
                     if let Err(error) = operation.await {
                         tracing::warn!(%error, "an operation on a hung drive failed after its timeout");
                     }
+
+                    // The caller was told of a failure, but the operation may have stored a shard after all.
                     disk.note_orphans();
                 }
             }
@@ -220,7 +222,7 @@ impl Home {
         }
     }
 
-    /// Registers an active writer with group commit, until the result is dropped.
+    /// Counts the caller as a writer that the store's group commit may wait for, until the result is dropped.
     pub fn writer(&self) -> io::Writer {
         self.0.store.writer()
     }
@@ -241,7 +243,7 @@ impl Home {
         ))
     }
 
-    /// Publishes the extents of one shard. They are durable on return.
+    /// Publishes the extents of one shard: syncs them, and adds them to the index. They are durable on return.
     pub async fn publish(&self, extents: Vec<WrittenExtent>) -> Result<()> {
         if extents
             .iter()

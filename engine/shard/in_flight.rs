@@ -1,6 +1,6 @@
 //! Tracks the blobs that are being written on this core, which are said to be *in flight*. Their shards may be stored
-//! already, and a command may still commit them. So orphan garbage collection must not delete them, although no record
-//! references them.
+//! already, and a command may still commit them. So orphan garbage collection must not delete them, although no
+//! metadata refers to them yet.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -36,7 +36,7 @@ impl InFlightWrites {
     /// Marks a blob, and all blobs that this core created before it, as permanently in flight. This is cheaper than
     /// tracking each blob.
     pub(crate) fn raise_watermark(&self, blob: DataId) {
-        // Blobs may be stored in a different order than they were created.
+        // Blobs may be stored in a different order than they were created, so never lower the watermark.
         let watermark = &self.0.watermark;
         watermark.set(watermark.get().max(sequence_number(&blob) + 1));
     }

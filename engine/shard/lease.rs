@@ -60,7 +60,8 @@ impl Drop for ReservedSpace {
 /// Which parts of a shard are pinned while it is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hold {
-    /// Extents only. A small blob's record may move; its reader then sees a checksum mismatch and locates it again.
+    /// Extents only. Compaction may move a small blob's record; its reader then sees a checksum mismatch and locates it
+    /// again.
     Extents,
     /// Extents and the record of a small shard, even if the blob is deleted. This is for readers that read later.
     All,
@@ -73,8 +74,9 @@ pub struct LocatedShard {
     pub store: usize,
     /// The record of a small shard, or the extents of a large one in order.
     pub locations: SmallVec<Location, 1>,
-    /// The slot that the drive had when the shard was located, if known. A drive that is reopened
-    /// gets a new slot, forgets its pins, and may reuse the space.
+    /// The [slot](crate::drives) that the drive had when the shard was located, if known. A drive that is reopened gets
+    /// a new slot, forgets its pins, and may reuse the space. A location from an earlier slot must therefore not be
+    /// read.
     pub(super) slot: Option<usize>,
     returns: Option<Returns>,
 }

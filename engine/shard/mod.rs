@@ -5,8 +5,9 @@
 //! store, and [`LocalDrive`] routes them to it. Higher layers send their own requests between cores the same way
 //! ([`ShardStore::request`]).
 //!
-//! An operation is executed even if its caller stops waiting, and any lease in its result is then released. This module
-//! does not deal with the contents of blocks ([`crate::frame`]), nor with which blobs are still referenced.
+//! An operation is executed even if its caller stops waiting. Any [`ReservedSpace`] or pin in its result is then
+//! released. This module does not deal with the contents of blocks ([`crate::frame`]), nor with which blobs are still
+//! referenced.
 
 mod blob;
 mod client;
@@ -95,7 +96,8 @@ impl Responder {
     }
 }
 
-/// One core's endpoint of the mesh between the cores of a node, to be passed to [`ShardStore::open`].
+/// One core's endpoint of the [mesh](crate::transport::mesh) between the cores of a node, to be passed to
+/// [`ShardStore::open`].
 pub struct ShardStoreInit {
     mesh: MeshInit<MeshRequest, MeshResponse>,
     /// The sizes of the core's buffers and caches.
@@ -165,7 +167,7 @@ struct ShardStoreInner {
     pins: PinTable,
     /// This node's incarnation (a count of its startups), once it is known.
     incarnation: Cell<Option<u32>>,
-    /// Whether all nodes accept the small shards of erasure-coded blobs as log records.
+    /// Whether all nodes accept the small shards of erasure-coded blobs as records of log segments.
     allows_small_shards: Cell<bool>,
     copies: Semaphore,
     small_copies: Semaphore,
@@ -345,14 +347,14 @@ impl ShardStore {
         self.0.incarnation.set(Some(incarnation));
     }
 
-    /// Lets this core store the small shards of erasure-coded blobs in logs. Call it once no node can run version 0.3
-    /// any more.
+    /// Lets this core store the small shards of erasure-coded blobs in log segments. Call it once no node can run
+    /// version 0.3 any more.
     pub fn allow_small_shards(&self) {
         self.0.allows_small_shards.set(true);
     }
 
-    /// Whether a blob is erasure-coded, and its new shards may be stored as [`SmallShard`]s. Readers do not need to
-    /// know this: they pin a shard, and read it from the location in its drive's index.
+    /// Whether a blob is erasure-coded, and its new shards may be stored as [`SmallShard`]s. Only writers need to know
+    /// this. A reader finds either form of a shard through the drive's index.
     pub(crate) fn has_small_shards(&self, blob: &BlobRef) -> bool {
         let longest_bytes = framed_len(blob.layout().shard_payload(0));
         self.0.allows_small_shards.get()
@@ -364,7 +366,8 @@ impl ShardStore {
     ///
     /// # Errors
     /// Returns [`Error::Busy`] if another incarnation of this node created any of the blobs. The last commands of that
-    /// incarnation may still be committed until the Raft group learns of its successor.
+    /// incarnation may still be committed until the Raft group learns of its successor. Returns [`Error::Closed`] if a
+    /// core does not answer.
     pub(crate) async fn filter_in_flight(&self, blobs: Vec<DataId>) -> Result<Vec<DataId>> {
         let mut in_flight = Vec::new();
         let mut by_core = vec![Vec::new(); self.cores()];

@@ -61,8 +61,9 @@ async fn pin_on_drive(
 }
 
 impl Pins {
-    /// Pins all shards of at most [`crate::limits::LOCATED_PARTS`] blobs, each given with its holders. This uses one
-    /// stream per drive. A shard that cannot be pinned can still be read until it is moved or its blob is deleted.
+    /// Pins all shards of at most [`crate::limits::LOCATED_PARTS`] blobs, each given with the drives that hold its
+    /// shards. This occupies one stream of a link for each remote drive. A shard that cannot be pinned can still be
+    /// read until it is moved or its blob is deleted.
     pub async fn new(blobs: &[(BlobRef, SmallVec<Holder, 1>)]) -> Pins {
         let mut by_drive: BTreeMap<DriveId, (Drive, Vec<ShardName>)> = BTreeMap::new();
         for (blob, holders) in blobs {

@@ -1,4 +1,5 @@
-//! A sort key that orders shards by their position on a drive.
+//! A sort key that orders shards by their position on a drive, so that a hard drive can read them with few seeks. It
+//! has nothing to do with placement, which chooses the drives.
 
 use super::LocatedShard;
 use crate::format::UNIT_BYTES;

@@ -4,10 +4,11 @@
 //! data shards. If only one of several nodes or drives remains, writes are rejected, because losing it would destroy
 //! acknowledged data.
 //!
-//! Writes also skip a node whose links keep failing ([`crate::transport::peer_health`]), or a drive
-//! that keeps corrupting shards, unless they cannot succeed without it. They avoid a drive that is
-//! slow or unstable, or has just failed a write, if that costs no fault tolerance and only a few
-//! drives are affected.
+//! Writes also skip a node whose links keep failing ([`crate::transport::peer_health`]), or a drive that keeps
+//! corrupting shards, unless they cannot succeed without it.
+//!
+//! A drive is *limping* if it is slow or unstable. Writes avoid limping drives, and drives that have just failed a
+//! write, as long as that costs no fault tolerance and only a few drives are limping.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -117,8 +118,9 @@ impl Placement {
         }
     }
 
-    /// Returns the placement of a blob that has turned out to be small. The blob may have to be placed anew, because
-    /// the first drives of a wider placement may be spread badly, or be of the class for large blobs.
+    /// Returns the placement of a blob that has turned out to be small. The copies of a small blob would use the first
+    /// few of the drives that were chosen for a large one. Those may be spread badly, or be of the wrong class, so the
+    /// drives may have to be chosen again.
     ///
     /// # Errors
     /// Returns the errors of [`ClusterView::place`].
@@ -178,8 +180,8 @@ impl Placement {
         drives
     }
 
-    /// Marks the blob as in flight until the guard is dropped. A cluster with a single drive raises a watermark
-    /// instead, which is cheaper, and needs no guard.
+    /// Marks the blob as [in flight](super::in_flight) until the guard is dropped. A cluster with a single drive
+    /// [raises a watermark](InFlightWrites::raise_watermark) instead, which is cheaper, and needs no guard.
     pub(crate) fn track_in_flight(&self, blob: DataId) -> Option<InFlightGuard> {
         if self.is_alone {
             self.in_flight.raise_watermark(blob);
@@ -246,7 +248,8 @@ impl ClusterView {
         // There is no other drive to choose, so let the write itself find out whether this one has room.
         if let Some(only_drive) = only_drive {
             only_drive.check_disk()?;
-            // The write would not notice if there were no room for metadata. Even an empty object needs some room.
+            // Only check that the blob leaves room for metadata, which the write would not notice. Even an empty object
+            // needs some room.
             let room = only_drive
                 .node_drives()
                 .room_beside_metadata(only_drive.shared());
@@ -257,6 +260,8 @@ impl ClusterView {
         }
 
         let layout = layout.for_blob(class, size);
+
+        // A blob of unknown size counts as large.
         let target_profile = layout.profile().for_size(size.unwrap_or(u64::MAX));
         let new_blob = NewBlob {
             cluster: self,
@@ -370,8 +375,10 @@ impl NewBlob<'_> {
         }
     }
 
-    /// Places the blob without skipped nodes and corrupting drives, and if possible also without
-    /// nodes on probation and slow drives.
+    /// Places the blob without skipped nodes and corrupting drives. Returns `None` if that is not possible.
+    ///
+    /// If it can, it also avoids nodes on [probation](crate::transport::peer_health), and *doubtful* drives: those that
+    /// are limping or have recently failed a write.
     fn place_on_healthy_drives(&self) -> Placed {
         let links = &self.cluster.0.links;
         let is_up = |drive: DriveId, status: DriveStatus| {
@@ -395,6 +402,7 @@ impl NewBlob<'_> {
             return self.place(is_up);
         };
 
+        // Try again without the doubtful drives, and use the result if it is as safe.
         if saw_doubtful.get() && self.are_few_drives_limping() {
             let alternative = self
                 .place(|drive, status| is_preferred(drive, status) && !is_doubtful(drive, status));
@@ -461,8 +469,9 @@ impl NewBlob<'_> {
 
 /// Calls `place` with fewer and fewer nodes to avoid, until it succeeds or none is left.
 ///
-/// The node that failed longest ago is readmitted first, because it may only be waiting for its probe. Nodes that
-/// failed together are readmitted together, because preferring one of them would only reduce redundancy.
+/// The node that failed longest ago is allowed again first, because it may have recovered and only be waiting for its
+/// next probe. Nodes that failed together are allowed together, because preferring one of them would only reduce
+/// redundancy.
 fn readmit_until_placed<T>(
     mut avoided: Vec<SkippedPeer>,
     place: impl Fn(&[SkippedPeer]) -> Option<T>,

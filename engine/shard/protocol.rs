@@ -53,9 +53,10 @@ pub(super) enum ShardOp {
     Pin = 138,
     /// [`BlobIds`], with the data id of one blob.
     Verify = 139,
-    /// [`Shards`] in the request, [`Places`] in the response. Only for a drive that reports that it seeks.
+    /// [`Shards`] in the request, [`Places`] in the response. Only for a drive that
+    /// [seeks](crate::drives::DriveStatus::seeks).
     Locate = 140,
-    /// [`WholeShards`]. Only for a drive that reports that it seeks.
+    /// [`WholeShards`]. Only for a drive that [seeks](crate::drives::DriveStatus::seeks).
     ReadAll = 141,
 }
 
@@ -92,7 +93,7 @@ pub(super) struct Write {
     pub(super) partition: u32,
     #[prost(uint32, tag = "2")]
     pub(super) shard: u32,
-    /// The framed length of the shard, if known.
+    /// The [framed](crate::frame) length of the shard, if known.
     #[prost(uint64, optional, tag = "3")]
     pub(super) total: Option<u64>,
     #[prost(uint32, tag = "4")]

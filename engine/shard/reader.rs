@@ -2,8 +2,8 @@
 //!
 //! The home core (the owner of the partition) locates the shard; the reading core then reads the file itself.
 //!
-//! Guarantees: extents are pinned while they are read. A small blob's record may move during a read, so a caller that
-//! gets a corrupt block checks [`LocalReader::should_retry`]. The caller verifies the blocks.
+//! Guarantees: extents are pinned while they are read. Compaction may move a small blob's record during a read, so a
+//! caller that gets a corrupt block checks [`LocalReader::should_retry`]. The caller verifies the blocks.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -20,8 +20,8 @@ use crate::io::{align_down, align_up};
 use crate::limits::{BLOCK_BYTES, SMALL_BLOB_BYTES};
 use crate::segment::Location;
 
-/// Reads `len` framed bytes of a shard at `offset`, all in one extent. Returns a buffer and the offset of the bytes in
-/// that buffer.
+/// Reads `len` bytes of a shard's [framed](crate::frame) blocks at `offset`, all in one extent. Returns a buffer and
+/// the offset of the bytes in that buffer.
 pub(super) async fn read_located(
     drive: &LocalDrive,
     located: &LocatedShard,

@@ -20,7 +20,7 @@ pub struct WrittenExtent {
     pub space: ReservedSpace,
     /// The header of the extent's publish record.
     pub header: BlobHeader,
-    /// Framed bytes.
+    /// The length of the extent's [framed](crate::frame) blocks, in bytes.
     pub length: u32,
 }
 
@@ -62,11 +62,12 @@ pub enum StoreRequest {
     Delete(Vec<DataId>),
     /// Like `Delete`, but counts the blobs as orphans.
     DeleteOrphans(Vec<DataId>),
-    /// Removes all marks.
+    /// Removes all marks, which begins an inventory.
     Unmark,
     /// Marks shards as referenced, and returns the shards that the store does not have.
     Mark(Vec<DataId>),
-    /// Like `Mark`, but returns the shards of which the store holds any part.
+    /// Marks shards as referenced, and returns the shards of which the store holds any part. The request is for
+    /// *strays*: shards whose partition belongs to another store.
     MarkStrays(Vec<DataId>),
     /// Returns the marked shards among these.
     Marked(Vec<DataId>),
@@ -74,7 +75,7 @@ pub enum StoreRequest {
     Unmarked,
     /// Counts the shards that are not marked.
     CountUnmarked,
-    /// Releases the space that recovery withheld, except what must be kept.
+    /// Releases the space that the store withheld at startup, except the kinds that are set.
     Withhold(Withheld),
     /// Tests whether the store can be written.
     TryWrite,

@@ -1,4 +1,5 @@
-//! One core's stores of each drive: opens them in the background, and closes them when another core asks.
+//! One core's stores of each drive: opens them in the background, and closes them when another core asks. A
+//! [*slot*](crate::drives) identifies one opening of a drive.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::pin::pin;
@@ -161,7 +162,7 @@ impl Slots {
     async fn close(self: Rc<Self>, slot: usize) {
         let state = self.state(slot);
         state.files.close();
-        // Wait for the writes in flight. A writer that gets a slot later finds the drive gone.
+        // Wait for the writes in flight. A writer that gets a permit later finds the drive gone.
         drop(state.write_slots.acquire(WRITES_PER_DRIVE).await);
 
         for task in state.openings.take() {

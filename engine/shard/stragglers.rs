@@ -55,7 +55,8 @@ impl StragglerBudget {
     /// until their writes have ended.
     pub(super) fn try_spend(&self, count: usize, size: u64) -> Option<Permit> {
         let remaining = self.credit.get().checked_sub(WRITES_PER_EARLY_COMMIT)?;
-        // The blocks of a large blob stay charged to the budget for bodies.
+        // Charge at most the size of a small blob, because the blocks of a large blob stay charged to the memory budget
+        // of request bodies.
         let bytes = size.clamp(LEAST_BYTES, SMALL_BLOB_BYTES as u64) as usize;
         let permit = self.memory.try_acquire(count * bytes)?;
 

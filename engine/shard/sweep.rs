@@ -1,4 +1,5 @@
-//! Locates many shards of one drive, and reads or verifies adjacent shards with shared reads.
+//! Locates many shards of one drive, and reads or verifies adjacent shards with shared reads. The pages that one such
+//! read covers are a *span*.
 //!
 //! Only pages that hold a block of one of the shards are read, so a bad sector in free space is never touched. This
 //! module does not choose or order the shards, and does not confirm damage ([`crate::blob::verify_shard`]).
@@ -38,7 +39,8 @@ pub struct ExpectedShard {
 }
 
 impl ExpectedShard {
-    /// The framed length, bytes. It is 0 for the shards that a blob of a few blocks leaves empty, which are not stored.
+    /// The [framed](crate::frame) length, bytes. It is 0 for the shards that a blob of a few blocks leaves empty, which
+    /// are not stored.
     pub fn bytes(&self) -> u64 {
         framed_len(self.payload_bytes())
     }
@@ -97,8 +99,8 @@ impl<T> Span<'_, T> {
     }
 }
 
-/// The rest of the page in which a core's last span on a drive ended. The next record of a log usually begins there,
-/// and reading that page again would cost a hard drive a rotation.
+/// The rest of the page in which a core's last span on a drive ended. The next record of a log segment usually begins
+/// there, and reading that page again would cost a hard drive a rotation.
 pub(super) struct LastPage {
     store: usize,
     segment: u32,
@@ -112,7 +114,7 @@ impl LastPage {
     const LIFETIME: Duration = Duration::from_secs(2);
 
     /// Returns the bytes from the start of `range` to the end of the page, or no bytes if `range` begins elsewhere.
-    /// Only the pages of a log are used, because they never change.
+    /// Only the pages of a log segment are used, because they never change.
     fn bytes_from(&self, store: usize, range: Location) -> &[u8] {
         let is_usable = (store, range.class, range.segment)
             == (self.store, segment::SegmentClass::Log, self.segment)

@@ -1,8 +1,8 @@
 //! Writes one shard of a blob to a drive of this node.
 //!
-//! A shard is appended in runs of whole blocks, with several writes in flight, and then finished, which makes it
-//! durable and publishes it in the index. It is stored in extents (contiguous ranges of a segment file), which the home
-//! core of its partition reserves and publishes.
+//! A shard is appended in runs of whole [framed](crate::frame) blocks, with several writes in flight. It is then
+//! finished, which makes it durable and publishes it in the index. It is stored in extents (contiguous ranges of a
+//! segment file), which the home core of its partition reserves and publishes.
 //!
 //! A dropped writer leaves nothing behind, and its space is released only after its writes in flight have completed.
 //! This module does not deal with the contents of blocks, nor with how many shards must be durable
@@ -182,7 +182,8 @@ impl LocalWriter {
         Ok(slot)
     }
 
-    /// Writes some pages of the incomplete next block, starting at byte `from` of that block.
+    /// Writes some pages of the incomplete next block, starting at byte `from` of that block. This lets an upload whose
+    /// client has stalled release the block's memory.
     pub(crate) async fn spill(
         &mut self,
         holder: &Rc<BudgetHolder>,

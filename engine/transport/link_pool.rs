@@ -1,5 +1,6 @@
 //! Maintains this core's links (multiplexed connections) to other nodes: dials and redials them, and tracks their
-//! reachability, health and read latency.
+//! reachability, health and read latency. [`super::peer_health`] defines the terms *skipped*, *probe*, *exercise* and
+//! *probation*.
 //!
 //! Guarantees: a node is dialled while its address is known and no link to it works. Inbound links are used too, so
 //! only one side needs to know the other's address. Reachability is always up to date, even without requests.
@@ -34,7 +35,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The round trips that TCP's slow start needs for a probe.
 const PROBE_ROUND_TRIPS: u32 = 8;
-/// Bounds of the delay before a read is hedged. Hedging sooner than the lower bound gains little.
+/// Bounds of the delay before a read is *hedged* with a read of another shard. Hedging sooner than the lower bound
+/// gains little.
 const HEDGE_DELAY_MIN: Duration = Duration::from_millis(20);
 pub(crate) const HEDGE_DELAY_MAX: Duration = Duration::from_secs(1);
 
@@ -319,7 +321,7 @@ impl Links {
         }
     }
 
-    /// Checks a working link: records whether it is congested, and starts a probe if one is due.
+    /// Checks a working link: records whether it is congested, and starts a probe or an exercise if one is due.
     fn check(&self, link: &Link, health: &Arc<PeerHealth>) {
         // If all links are congested, the bottleneck is at this node, and skipping a peer would not help.
         if link.is_congested() && self.has_prompt_link() {
@@ -339,8 +341,8 @@ impl Links {
         } else if health.begin_exercise() {
             let link = link.clone();
             let request = request(LINK_EXERCISE_BYTES);
-            // The result does not matter. If large packets are lost, this request holds up the pings and the link times
-            // out. So the fault is detected before a client's upload runs into it.
+            // The result does not matter. If the network loses large packets, this request holds up the pings, and the
+            // link times out. That failure is recorded, so the fault is detected before a client's upload runs into it.
             spawn_urgent(async move {
                 timeout(LINK_EXERCISE_INTERVAL, link.call(request))
                     .await

@@ -2,6 +2,12 @@
 //!
 //! Pings are small, so they can get through a network that loses large packets, flaps or is nearly saturated. A peer is
 //! therefore judged by what happens to its links while they carry real work.
+//!
+//! - A peer is *skipped* while its breaker is open: it is used only if other nodes cannot do its work.
+//! - A *probe* is a large test request to a skipped peer. If the probe passes, the peer is used again.
+//! - An *exercise* is a periodic test request to a peer that is not skipped. It exposes the loss of large packets on an
+//!   idle link.
+//! - A peer is on *probation* for a while after several failures. Large uploads then avoid it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -123,8 +129,7 @@ impl PeerHealth {
         self.is_skipped() && self.update(|record| record.breaker.begin_probe(now()))
     }
 
-    /// Returns whether it is this core's turn to send full-sized packets over a link that seems
-    /// healthy.
+    /// Returns whether an exercise is due. If so, the caller must send it, and no other core does.
     pub(super) fn begin_exercise(&self) -> bool {
         self.update(|record| {
             let is_due = record.breaker.state() != BreakerState::Open

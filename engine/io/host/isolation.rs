@@ -21,7 +21,7 @@ static SHARED: LazyLock<Arc<Workers>> = LazyLock::new(Workers::new);
 pub struct Workers {
     /// For reading, opening, closing and querying files.
     pub reads: ThreadPool,
-    /// For syncs and small writes, which must not queue behind large writes.
+    /// For syncs, synced writes and small writes, which must not queue behind large writes.
     pub commits: ThreadPool,
     /// For large writes.
     pub bulk_writes: ThreadPool,

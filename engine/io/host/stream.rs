@@ -166,7 +166,7 @@ impl<S: Socket> AsyncWrite for Buffered<S> {
 }
 
 /// A connection of the cluster port that is detached from its core, so that it can move to another core. Dropping it
-/// closes it.
+/// closes it. This is unrelated to parking a stalled transfer.
 pub struct Parked {
     fd: OwnedFd,
     session: Box<Session>,

@@ -93,7 +93,7 @@ impl Remote {
     }
 
     /// Announces that the core is about to sleep, so that other threads ring the doorbell from now on. Then returns
-    /// whether they have left no work, so that the core may sleep.
+    /// whether the core may sleep, which it may not if `has_work` finds work that arrived before the announcement.
     pub fn may_sleep(&self, has_work: impl FnOnce() -> bool) -> bool {
         self.asleep.store(true, Ordering::SeqCst);
         // Pairs with the fence in `ring_doorbell`.
@@ -281,7 +281,7 @@ impl Core {
     /// Runs ready tasks until none is left or the time slice is over.
     fn run_ready(&self) {
         // Only the urgent tasks that are ready now go first. If those that become ready meanwhile did too, they could
-        // starve the other tasks, and would send smaller batches.
+        // starve the other tasks. They would also run more often, and send their messages in smaller batches.
         let urgent = self.ready.borrow().urgent.len();
         for _ in 0..urgent {
             let Some(runnable) = self.ready.borrow_mut().urgent.pop_front() else {

@@ -57,7 +57,7 @@ pub struct FileOperations {
 /// queue behind the other kinds.
 struct DriveSlots {
     reads: Semaphore,
-    /// For commits and syncs.
+    /// For [`Operation::Commit`] and [`Operation::Sync`].
     syncs: Semaphore,
     small_writes: Semaphore,
     bulk_writes: Semaphore,
@@ -222,8 +222,8 @@ impl File {
     /// Like [`File::open`], for a file that must be overwritable even if the disk is full. The caller must be the
     /// file's only writer.
     ///
-    /// A file may have copy-on-write, for example if it was made by `cp` or by version 0.4. If the disk has room, such
-    /// a file is first replaced by a copy without copy-on-write.
+    /// On btrfs, a file may have copy-on-write, for example if it was made by `cp` or by version 0.4. If the disk has
+    /// room, such a file is first replaced by a copy without copy-on-write.
     pub async fn open_to_overwrite(path: &Path) -> io::Result<Self> {
         let file = Self::open(path).await?;
         let has_copy_on_write = file.call(&file.workers().reads, |file| {

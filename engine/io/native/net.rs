@@ -29,10 +29,12 @@ use crate::io::host::tcp::{self, FLAGS, UNSENT_BYTES};
 use crate::io::{Permit, Semaphore};
 
 /// Replaces [`UNSENT_BYTES`] for a *bulk client*: a client that has accepted [`BULK_AFTER_BYTES`] of one response. The
-/// value is as much as the kernel allows. The core is then woken less often, which saves a tenth of the CPU time.
+/// value is as much as the kernel allows. With more bytes buffered, the core is woken less often, which saves a tenth
+/// of the CPU time.
 const UNSENT_BYTES_BULK: libc::c_int = 4 << 20;
 const BULK_AFTER_BYTES: u64 = 2 << 20;
-/// Maximum number of bulk clients of one core. It is limited because any of them may stop reading.
+/// Maximum number of bulk clients of one core. Any of them may stop reading, and would then tie up
+/// [`UNSENT_BYTES_BULK`] of the kernel's memory.
 const BULK_SOCKETS_MAX: usize = 16;
 
 thread_local! {

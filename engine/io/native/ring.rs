@@ -26,8 +26,8 @@ use crate::io::host::descriptor::Descriptor;
 /// The number of entries in the submission queue. The completion queue has four times as many, and the kernel keeps any
 /// completions that overflow it.
 const ENTRIES: u32 = 512;
-/// The limit on the ring's kernel workers, which start on demand. It is very high, because one drive could use up any
-/// limit that all drives share. The operations of each drive are limited instead.
+/// The limit on the ring's kernel workers, which start on demand. It is very high, because one hung drive could use up
+/// any limit that all drives share. The operations of each drive are limited instead.
 const KERNEL_WORKERS_MAX: u32 = 1 << 14;
 /// Tags a completion that has no waiter.
 const IGNORED: u64 = u64::MAX;

@@ -1,8 +1,8 @@
 //! Decides whether a file is written through the ring, and keeps such writes from racing with a later process.
 //!
-//! For most files, io_uring's workers run only one write at a time for each hash of the inode. A write that hangs could
-//! therefore block writes to other drives. Since Linux 6.4, direct writes to ext4 and XFS are exempt from this rule, so
-//! only those go through the ring.
+//! For most files, io_uring's workers run only one write at a time among all files whose inodes have the same hash. A
+//! write that hangs could therefore block writes to other drives. Since Linux 6.4, direct writes to ext4 and XFS are
+//! exempt from this rule, so only those go through the ring.
 //!
 //! Unlike a write on a thread, a write on a ring can still be in flight after its process has been killed and the
 //! process's locks have been released. Such a write could overwrite data that the next process has written. However,

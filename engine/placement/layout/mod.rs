@@ -1,10 +1,13 @@
-//! The drives of a cluster with their failure domains, the cluster's profile, and the choice of drives for a blob's
-//! shards. Does no I/O.
+//! The *layout*: the drives of a cluster with their roles, classes and failure domains. It determines the cluster's
+//! profile, and chooses the drives for a blob's shards. Does no I/O.
 //!
-//! A blob gets the nearest drives of its partition (`rendezvous.rs`) that let it tolerate the most
-//! failures ([`super::spread`]). Two shards never share a drive. In a cluster of several nodes, no
-//! node gets more shards than the blob can afford to lose. On a single node with several file
-//! systems, no file system gets more shards than the blob can afford to lose.
+//! A *position* is an index into [`Layout::drives`]. A *level* is a kind of failure domain: zone, host, node or file
+//! system.
+//!
+//! Each partition has its own pseudo-random order of the drives (`rendezvous.rs`). A blob gets the earliest drives in
+//! that order that let it tolerate the most failures ([`super::spread`]). Two shards never share a drive. In a cluster
+//! of several nodes, no node gets more shards than the blob can afford to lose. On a single node with several file
+//! systems, the same limit applies to each file system.
 //!
 //! A profile that the drives cannot hold is *narrowed*: it keeps its parity and gets fewer data shards, so 8+4 becomes
 //! 7+4.
@@ -26,7 +29,7 @@ use super::spread::{
 };
 use super::{DriveId, DriveIds, Partition, Profile};
 
-/// The number of sets of usable drives whose thresholds are remembered.
+/// The number of sets of usable drives whose [`Thresholds`] are cached.
 const MAX_CACHED_SETS: usize = 16;
 /// A placement that finds more unwritable drives than this falls back to checking all drives.
 const REFUSALS_MAX: usize = 16;
@@ -77,8 +80,8 @@ pub struct Policy {
     /// The profile that `hamster optimize` asked for. As long as this is the cluster's profile, blobs are re-encoded
     /// even if that only saves space or adds optional parity.
     pub optimize_to: Option<Profile>,
-    /// Whether to choose the profile by the rule of generations before 8. The profile determines which rows apply
-    /// writes, so replaying the log entries of those generations needs the old rule.
+    /// Whether to choose the profile by the rule of generations before 8. The rows that a command writes depend on the
+    /// profile, so replaying the Raft log entries of those generations needs the old rule.
     pub is_legacy: bool,
     /// Whether blobs prefer the drives of their class; see [`Layout::for_class`].
     pub uses_classes: bool,
@@ -104,8 +107,8 @@ pub struct Layout {
     is_nested: bool,
     /// The number of nodes that have a drive which is not draining.
     nodes: usize,
-    /// The level on which every blob with parity must tolerate one failure; `None` if there is only one domain to
-    /// choose from.
+    /// The level on which every blob with parity must tolerate one failure: nodes if there are several, and otherwise
+    /// file systems if there are several. `None` if neither applies.
     required_level: Option<usize>,
     policy: Policy,
     profile: Profile,
@@ -189,7 +192,8 @@ impl Layout {
     }
 
     fn choose_profile(&mut self) {
-        // Directories on the only file system still protect each other against bad blocks.
+        // Count the required failure domains. If all drives share one file system, count the drives instead, because
+        // they still protect each other against bad blocks.
         let domains = match self.required_level {
             Some(level) => self.count_domains(level),
             None => self.drives.iter().filter(|drive| is_staying(drive)).count(),
@@ -204,7 +208,8 @@ impl Layout {
             self.required_parity = self.profile.m;
         } else if let Some(narrowed) = pinned.and_then(|pinned| self.narrow(pinned, is_staying)) {
             self.profile = narrowed;
-            // A narrowed profile can take much more space than the operator has chosen.
+            // A narrowed profile can take much more space than the operator has chosen. So do not re-encode existing
+            // blobs for more parity than the basic profile has.
             self.required_parity = if pinned == Some(narrowed) {
                 narrowed.m
             } else {
@@ -255,11 +260,11 @@ impl Layout {
         })
     }
 
-    /// Whether new blobs must keep the profile `earlier` of the layout `before`, because this
-    /// layout's default would tolerate fewer failures.
+    /// Whether new blobs must keep the profile `earlier` after the layout has changed from `before` to `self`, because
+    /// this layout's default profile would tolerate fewer failures.
     ///
-    /// A level with only two zones or hosts is ignored. One of the two holds the Raft quorum, so the cluster cannot
-    /// tolerate its loss anyway.
+    /// Zones, hosts or nodes are ignored if `before` had at most two of them. With two, one of them holds the Raft
+    /// quorum, so the cluster cannot tolerate its loss anyway.
     pub fn must_keep(&self, earlier: Profile, before: &Layout) -> bool {
         let Some(kept) = self.narrow(earlier, is_staying) else {
             return false;
@@ -274,7 +279,8 @@ impl Layout {
                     < tolerated_before[level].min(tolerated_if_kept[level])
         };
 
-        // Parity among directories of one file system never protected against the loss of a disk.
+        // Without a required level, all drives shared one file system. Their parity never protected against the loss of
+        // a disk, so it need not be kept.
         let loses_parity =
             before.required_level.is_some() && self.profile.m < before.profile.m.min(kept.m);
         loses_parity || (0..LEVELS).any(loses_tolerance)
@@ -455,7 +461,8 @@ impl Layout {
         spread::best_thresholds(&self.domains, self.limit(profile.m), &usable, profile)
     }
 
-    /// Returns the limit for the shards of a blob with this much parity.
+    /// Returns how many shards of a blob with this much parity one domain may hold. On the required level, that is as
+    /// many as the blob can lose. Without such a level, there is no limit.
     fn limit(&self, parity: u8) -> Limit {
         match self.required_level {
             Some(level) if level == NODE || parity > 0 => Limit {
@@ -490,9 +497,9 @@ impl Layout {
         self.place_among_all(partition, wanted, writable)
     }
 
-    /// Like [`Layout::place`], but calls `writable` only for the drives that it would choose. It starts from the
-    /// partition's usual drives, and replaces those that are not writable. Returns `None` if that reduces fault
-    /// tolerance, or if too many drives are not writable.
+    /// The fast path of [`Layout::place`], which calls `writable` only for the drives that it would choose. It starts
+    /// from the partition's usual drives, and replaces those that are not writable. Returns `None` if that reduces
+    /// fault tolerance, or if too many drives are not writable.
     fn place_nearby(
         &self,
         partition: Partition,
@@ -540,7 +547,8 @@ impl Layout {
             .clone()
     }
 
-    /// Like [`Layout::place`], but calls `writable` for every drive.
+    /// The slow path of [`Layout::place`], which calls `writable` for every drive. It tries the active drives first,
+    /// and then all drives.
     fn place_among_all(
         &self,
         partition: Partition,
@@ -591,7 +599,7 @@ impl Layout {
         self.choose_by(partition, profile, thresholds, |position| usable[position])
     }
 
-    /// Like [`Layout::choose`], with given thresholds.
+    /// Chooses drives for [`Layout::choose`] and [`Layout::place_nearby`], once the thresholds are known.
     fn choose_by(
         &self,
         partition: Partition,
@@ -705,6 +713,9 @@ impl Layout {
     }
 
     /// Returns the weights with which each active drive gets its share of the shards of a profile.
+    ///
+    /// A *unit* is a domain of the widest level whose threshold is one shard, or a drive if there is no such level. A
+    /// *group* is a domain of the widest level above the units that has a threshold. See [`Candidate`].
     fn weights(&self, profile: Profile, thresholds: Thresholds) -> Vec<u64> {
         let unit_level = (0..LEVELS).find(|level| thresholds[*level] == Some(1));
         let group_level =

@@ -1,14 +1,16 @@
-//! The planner: decides the next step for the blobs of a placement group. Does no I/O.
+//! The planner: decides the next step for the blobs of a [placement group](super::group). Does no I/O.
 //!
-//! Repair, drain, replacement, rebalancing and `optimize` differ only in the layout that they give the planner. A step
-//! moves one shard or re-encodes the blob. That puts the blob into another group, for which the planner is called
-//! again.
+//! The planner compares the group with the [`Layout`], which lists the cluster's drives with their roles, classes and
+//! failure domains. Repair, drain, replacement, rebalancing and `optimize` need no planners of their own: they differ
+//! only in that layout. A step moves one shard or re-encodes the blob. The blob then belongs to another group, for
+//! which the planner is called again.
 //!
 //! While the topology stays the same, the number of steps is finite, because each step makes progress in one of these
 //! ways:
 //!
 //! - It restores a missing shard.
-//! - It moves a shard off a draining drive.
+//! - It gives the blob its [wanted profile](Layout::wanted_profile).
+//! - It moves a shard off a draining or corrupting drive.
 //! - It spreads the shards better over the failure domains.
 //! - It keeps the spread, and moves a shard to the blob's class of drives, or to a drive that ranks higher for the
 //!   partition.
@@ -30,14 +32,15 @@ pub enum Condition {
     /// The drive is hung, failing or read-only. Its shards do not count as available, but reads may
     /// still work.
     Faulty,
-    /// The drive works, but the links to its node keep failing. Its shards do not count as
-    /// available, and reads and writes use it only as a last resort.
+    /// The drive works, but the links to its node keep failing, so the node is
+    /// [skipped](crate::transport::peer_health). The drive's shards do not count as available, and reads and writes use
+    /// the drive only as a last resort.
     Skipped,
     /// The drive is loading its index. Its shards are not available yet, but need no repair.
     Opening,
     /// The drive works, but has no room for more shards.
     Full,
-    /// The drive works, but has room only for the shards of repairs and drains.
+    /// The drive works, but has room only for the shards of repairs and drains; see [`Reason::is_urgent`].
     AlmostFull,
     /// The drive keeps corrupting shards. They count as available but unverified, and move to other
     /// drives where there is room.
@@ -63,8 +66,8 @@ pub struct Topology {
     pub layout: Rc<Layout>,
     /// The condition of each drive, in the order of the layout's drives.
     pub conditions: Vec<Condition>,
-    /// The available drives that have not yet compared their contents with the placement index, or that keep corrupting
-    /// shards.
+    /// The available drives that may have lost shards without reporting them. Such a drive has not completed its
+    /// inventory yet, or keeps corrupting shards.
     pub unverified: Vec<DriveId>,
 }
 
@@ -105,8 +108,8 @@ impl Reason {
         Reason::Rebalance,
     ];
 
-    /// Whether the step restores redundancy or empties a drive. Only such steps may use the repair headroom that
-    /// clients must leave free.
+    /// Whether the step restores redundancy or empties a drive. Only such steps may use the *repair headroom*, a small
+    /// share of each drive that clients must leave free ([`crate::limits::REPAIR_HEADROOM_DIVISOR`]).
     pub fn is_urgent(self) -> bool {
         matches!(self, Reason::Repair | Reason::Drain)
     }
@@ -178,7 +181,7 @@ impl Step {
         }
     }
 
-    /// The sort key of steps, most urgent first: repairs by margin, then the others by reason.
+    /// The sort key of steps, most urgent first: by reason, and then by margin.
     pub fn priority(&self) -> (Reason, i32) {
         (self.reason, self.margin)
     }
@@ -269,7 +272,8 @@ impl Topology {
     }
 }
 
-/// Returns why a group must be re-encoded, or why an operator wants it to be.
+/// Returns the reason to re-encode a group with its [wanted profile](Layout::wanted_profile); `None` if the group has
+/// that profile, or may keep its present one.
 pub fn reencode_reason(layout: &Layout, group: &Group) -> Option<Reason> {
     let target_profile = layout.wanted_profile(group);
     if group.profile == target_profile {
@@ -345,7 +349,8 @@ impl<'a> Planner<'a> {
             draining
                 .find_map(|shard| self.relocate(shard))
                 .map(|relocation| match &reencode {
-                    // Re-encode now. Otherwise the shard would move to the other class, only to leave it again.
+                    // The blob is too wide for its class, so re-encode it now. If only this shard were moved, it would
+                    // go to the other class, and the re-encoding would soon move it again.
                     Some((Reason::Transition, action)) => (Reason::Drain, action.clone()),
                     _ => (Reason::Drain, relocation),
                 });
@@ -392,7 +397,8 @@ impl<'a> Planner<'a> {
             && self.layout.drives()[position].role == Role::Active
     }
 
-    /// Whether a drive accepts the shards of repairs and drains, which may use the repair headroom.
+    /// Whether a drive accepts the shards of repairs and drains, which may use the [repair
+    /// headroom](Reason::is_urgent).
     fn accepts_repairs(&self, position: usize) -> bool {
         matches!(
             self.topology.conditions[position],
@@ -413,13 +419,14 @@ impl<'a> Planner<'a> {
         let sources = (0..self.group.drives.len())
             .filter(|shard| self.is_source(*shard))
             .count();
-        // A damaged shard can only contribute its good blocks, so relying on one requires at least one extra source.
+        // With fewer than k intact shards, some blocks must come from damaged shards. Those have only some good blocks,
+        // so at least k + 1 shards must then be readable.
         let intact_margin = self.group.margin(|drive| self.is_readable(drive));
         let needed_sources = usize::from(self.group.profile.k) + usize::from(intact_margin < 0);
 
         let profile = self.topology.layout.wanted_profile(self.group);
-        // A provisional blob may have been written to avoid a full drive, so it must not use that
-        // drive's repair headroom.
+        // A provisional blob may have got its narrower profile because a drive was full. Its re-encoding must not use
+        // that drive's repair headroom.
         let is_urgent = reason.is_urgent() && !self.group.is_provisional;
         let accepts = |position| {
             if is_urgent {
@@ -438,6 +445,8 @@ impl<'a> Planner<'a> {
         }
 
         let action = Action::Reencode { profile, to };
+
+        // Drives that are full or down may have forced a poor choice. A group that is safe meanwhile waits for them.
         if self.can_wait(reason)
             && !self.are_all_drives_usable()
             && self
@@ -456,8 +465,10 @@ impl<'a> Planner<'a> {
             && self.layout.is_as_safe((profile, drives), before)
     }
 
-    /// Whether the group is safe enough to postpone its re-encoding. A drain also waits for a restarting node that
-    /// holds one of the shards, until that node is marked out.
+    /// Whether the group is safe enough to postpone its re-encoding: all its shards must count for its fault tolerance.
+    ///
+    /// A drain is more patient while the group can still lose a shard. An intact shard on an active drive that is down
+    /// or opening then counts too, because its node is probably restarting. That ends when the drive is marked out.
     fn can_wait(&self, reason: Reason) -> bool {
         let mut shards = 0..self.group.drives.len();
         let margin = self.group.margin(|drive| self.topology.is_available(drive));
@@ -513,7 +524,8 @@ impl<'a> Planner<'a> {
         !self.layout.is_as_safe(after, before) && !self.layout.is_as_safe(after, ideal)
     }
 
-    /// Whether a shard counts for the group's fault tolerance, even if its drive is draining.
+    /// Whether a shard counts for the group's fault tolerance: it is intact, and on an available drive that is neither
+    /// out nor corrupting. A draining drive counts.
     fn counts_for_tolerance(&self, shard: usize) -> bool {
         !self.group.is_damaged(shard)
             && matches!(self.role(shard), Some(Role::Active | Role::Draining))
@@ -536,7 +548,8 @@ impl<'a> Planner<'a> {
         drives.all(|(position, drive)| drive.role != Role::Active || self.accepts_shards(position))
     }
 
-    /// Moves a shard to the drive that spreads it best, if the shard can be copied or rebuilt.
+    /// Moves a shard to the drive that spreads it best. Returns `None` if the shard can be neither copied nor rebuilt,
+    /// if no drive accepts it, or if it should wait for a better drive.
     fn relocate(&self, shard: usize) -> Option<Action> {
         let Group {
             partition,
@@ -600,13 +613,15 @@ impl<'a> Planner<'a> {
         tolerated(&domains, self.group.profile.m.into())
     }
 
-    /// Whether spreading is certain to end at the best placement. If so, a step may trade tolerance on one level for
-    /// tolerance on a wider level.
+    /// Whether spreading is certain to end at the best placement, which holds if every host lies in one zone and all
+    /// active drives accept shards. If so, a step may give up tolerance on one [level](super::spread) of failure
+    /// domains to gain tolerance on a wider level.
     fn can_reach_best(&self) -> bool {
         self.layout.is_nested() && self.are_all_drives_usable()
     }
 
-    /// Moves a shard out of a failure domain that has more shards than necessary.
+    /// Moves a shard out of a failure domain that has more shards than necessary, to a drive where it is less
+    /// [crowded](super::spread).
     fn spread(&self) -> Option<Action> {
         let Group {
             partition,
@@ -634,8 +649,8 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Moves a shard from the other class of drives to the group's own class, preferably to a drive on which it can
-    /// stay.
+    /// Moves a shard from the other class of drives to the group's own class, which `self.layout` calls *preferred*. It
+    /// first tries the drives that a new blob would get, so that rebalancing need not move the shard again.
     fn transition(&self) -> Option<Action> {
         let outside = self.layout.count_outside_class(&self.group.drives);
         // If the profile is too wide, re-encoding will move all shards together once the class has room.

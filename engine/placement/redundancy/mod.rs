@@ -18,7 +18,8 @@ pub enum State {
     Healthy,
     /// All shards are available, but share more failure domains than necessary, or are on a draining drive.
     Misplaced,
-    /// A shard is not available, or the profile is smaller than the cluster's. The blobs can still lose another shard.
+    /// A shard is not available, or the profile is [too narrow](Assessment::is_too_narrow). The blobs can still lose
+    /// another shard.
     Degraded,
     /// Degraded, and the blobs cannot lose another shard.
     Critical,
@@ -94,7 +95,7 @@ pub struct Assessment {
     pub awaits_out_delay: bool,
     /// Whether the group's profile differs from the cluster's.
     pub has_other_profile: bool,
-    /// Whether the group's profile is too narrow, so that repair re-encodes the group.
+    /// Whether the group is provisional or has less than the required parity, so that repair re-encodes it.
     pub is_too_narrow: bool,
     /// Whether more shards are on the other class of drives than fault tolerance requires.
     pub is_outside_class: bool,
@@ -130,7 +131,7 @@ pub struct Redundancy {
     pub tolerance: Option<Tolerance>,
     /// The blobs of each [`DriveClass`].
     pub classes: [ClassRedundancy; DriveClass::ALL.len()],
-    /// For each drive that records refer to: the number of its shards, and their size in bytes.
+    /// For each drive that the blobs' records refer to: the number of its shards, and their size in bytes.
     pub drives: BTreeMap<DriveId, BlobCount>,
 }
 
@@ -177,7 +178,8 @@ impl Redundancy {
 }
 
 impl Topology {
-    /// Assesses a group. `healthy` is [`Topology::healthy`] of the same layout.
+    /// Assesses a group. `healthy` is [`Topology::healthy`] of the same layout. It decides whether the group is
+    /// misplaced, so that the answer does not depend on which drives are full or down now.
     pub fn assess(&self, healthy: &Topology, group: &Group) -> Assessment {
         let state = match self.availability(group) {
             Some(state) => state,
@@ -205,8 +207,8 @@ impl Topology {
                 || reencode_reason(&self.layout, group) == Some(Reason::Transition))
     }
 
-    /// Whether a group has a shard on a drive that is not active, or has a step that is needed for
-    /// its safety.
+    /// Whether a group has a shard on a drive that is not active, or has a step that is needed for its safety: a
+    /// repair, a drain or a better spread.
     fn is_misplaced(&self, group: &Group) -> bool {
         let mut drives = group.drives.iter().filter_map(|id| self.layout.drive(*id));
         drives.any(|drive| drive.role != Role::Active)

@@ -1,4 +1,8 @@
 //! A drive of this node, as one core uses it: routes each operation to the core that owns the partition's store.
+//!
+//! The inventory finds orphans by mark and sweep. It [unmarks](LocalDrive::unmark) all shards, and then
+//! [marks](LocalDrive::mark) those that the metadata refers to. The shards that remain [unmarked](LocalDrive::unmarked)
+//! may be orphans.
 
 mod open;
 mod pins;
@@ -28,7 +32,7 @@ use crate::placement::group::BlobCount;
 use crate::placement::{DriveId, Partition};
 use crate::segment::{Files, Location};
 
-/// How often a drive is checked for a trial that is due.
+/// How often [`LocalDrive::run_trials`] checks whether a test write is due.
 const TRIAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A read times out after this many checks in which its drive was hung.
@@ -143,7 +147,8 @@ impl LocalDrive {
         self.state().home(self.shared().store_of(partition))
     }
 
-    /// Returns this core's share of half the free space, in bytes. Reserving more counts as disk pressure.
+    /// Returns this core's share of half the free space, in bytes. If the core's uploads reserve more than this, the
+    /// [budget](crate::budget) treats disk space as scarce.
     pub(super) fn disk_share(&self) -> usize {
         let share = self.disk().unclaimed_bytes() / (2 * self.shards.cores() as u64);
         usize::try_from(share).unwrap_or(usize::MAX)
@@ -234,7 +239,8 @@ impl LocalDrive {
         result
     }
 
-    /// Groups blobs by store. The number of a store is also the lowest of its partitions.
+    /// Groups blobs by store. The key is the store's number. That number is also the lowest of the store's partitions,
+    /// so it can be passed wherever a partition selects a store.
     fn by_store(
         &self,
         blobs: impl IntoIterator<Item = (Partition, DataId)>,
@@ -284,8 +290,8 @@ impl LocalDrive {
         })
     }
 
-    /// Finishes the marking. Marks the unmarked shards whose ids are marked in another store, and returns their number.
-    /// [`LocalDrive::mark`] skipped these duplicates, because it found their ids in the right store.
+    /// Finishes the marking: marks each unmarked shard whose id is marked in another store, and returns the number of
+    /// these duplicates. [`LocalDrive::mark`] did not look for them, because it had found their ids in the right store.
     pub async fn mark_duplicates(&self) -> Result<u64> {
         if self.shared().stores == 1 {
             return Ok(0);
@@ -366,8 +372,9 @@ impl LocalDrive {
         Ok(())
     }
 
-    /// Lets the stores reuse the space that recovery withheld, except the kinds in `kept`. `kept` applies to all
-    /// stores, because a missing shard may be hidden in any of them. Returns whether any space is still withheld.
+    /// Lets the stores reuse the space that they [withheld](Withheld) at startup, except the kinds in `kept`. `kept`
+    /// applies to all stores, because a missing shard may be hidden in any of them. Returns whether any space is still
+    /// withheld.
     pub async fn end_withholding(&self, kept: Withheld) -> Result<bool> {
         let mut withholds = false;
         for store in self.stores() {
@@ -388,7 +395,8 @@ impl LocalDrive {
         Ok(())
     }
 
-    /// Runs the trials that the drive's monitor asks for, until the drive is missing. Call it on one core.
+    /// Runs the *trials* that the drive's health monitor asks for, until the drive is missing. A trial is a test write
+    /// to each store. Call this method on only one core.
     pub async fn run_trials(self) {
         while !self.shared().is_gone() {
             sleep(TRIAL_CHECK_INTERVAL).await;

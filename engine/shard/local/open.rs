@@ -16,7 +16,7 @@ use crate::shard::{Lane, ShardStore};
 impl ShardStore {
     /// Begins to open a drive on all cores, in the same way as at startup. If the drive was open before, its old handle
     /// must be closed first. A drive whose stores cannot be opened is marked as missing. Call it on the core that runs
-    /// the monitors.
+    /// the drives' health monitors.
     ///
     /// # Errors
     /// Returns [`Error::Busy`] if the node has opened too many drives since startup or is overloaded, and

@@ -68,7 +68,7 @@ impl ShardStore {
             };
 
             let mut table = self.0.pins.0.borrow_mut();
-            // This replaces any pin that dates from before the drive was reopened.
+            // Replace the location of an existing entry, because it may date from before the drive was reopened.
             let count = table.get(&name).map_or(0, |(_, count)| *count);
             table.insert(name, (located, count + 1));
             pins.names.push(name);

@@ -43,8 +43,8 @@ pub async fn serve(shards: ShardStore, mut channel: Channel) {
 
     let response =
         result.unwrap_or_else(|error| message(ShardOp::Failed, &Failed::from(error), Buf::empty()));
-    // If the response is lost, the other node sees the channel close. If it then abandons the
-    // shard, the list of arrivals lets this node delete it.
+    // If the response is lost, the other node sees the channel close. If it then abandons the shard, this node finds
+    // the orphan in its list of arrivals (see `track_arrival`), and deletes it.
     channel.finish(response).await.ok();
 }
 
@@ -52,7 +52,8 @@ fn drive_of(shards: &ShardStore, drive: u32) -> Result<LocalDrive> {
     shards.drive(DriveId(drive)).ok_or(DRIVE_MISSING)
 }
 
-/// Runs the operation that stores a peer's shard, and tracks the shard until a command refers to it.
+/// Runs the operation that stores a peer's shard, and adds the shard to this node's list of *arrivals*. The shard stays
+/// listed until a command refers to it, so that it can be deleted without an inventory if the peer abandons it.
 async fn track_arrival(
     drive: &LocalDrive,
     header: BlobHeader,
@@ -105,7 +106,8 @@ async fn handle(shards: &ShardStore, channel: &mut Channel, request: Message) ->
             let blobs = decode::<BlobIds>(&body)?;
             let drive = drive_of(shards, blobs.drive)?;
             let partition = partition_of(blobs.partition)?;
-            // Leave the shards in the list of arrivals, because one of them may be stored only after this delete.
+            // Leave the shards in the list of arrivals. This delete may have overtaken the write of one of them, which
+            // would then become an orphan.
             drive.delete(partition, data_ids_of(&blobs.ids)?).await?;
             Ok(done())
         }
@@ -184,8 +186,8 @@ async fn read(shards: &ShardStore, request: ReadBlocks) -> Result<Buf> {
     let len = request.bytes as usize;
     let name = request.shard.ok_or(MALFORMED)?.shard_name()?;
 
-    // Pin the record too. If it moved during the read, the reader of an erasure-coded blob would mistake it for a
-    // corrupt shard.
+    // Pin the record of a small shard too. If compaction moved it during the read, the reader of an erasure-coded blob
+    // would mistake it for a corrupt shard.
     let located = shards.locate_pinned(name, Hold::All).await?;
     let offset = request
         .start
@@ -266,8 +268,9 @@ async fn write(shards: &ShardStore, channel: &mut Channel, write: Write) -> Resu
             writer.append(&holder, extent_bytes, blocks, len).await?;
 
             if !is_budgeted {
-                // Waiting for memory could deadlock with the peer. Instead, finish the write before the next receive,
-                // because until then the link's window covers the blocks.
+                // The memory budget has no room for these blocks, and waiting for it could deadlock with the peer.
+                // Instead, finish the write before the next receive. Until then the blocks count against the link's
+                // flow-control window, which bounds their memory.
                 writer.flush().await?;
             }
             received += len as u64;

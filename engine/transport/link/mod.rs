@@ -3,9 +3,10 @@
 //! A [`Link`] is one end of the connection, driven by one task. Either end opens channels, which carry messages in both
 //! directions. A message has a small body, encoded by the higher layer, and an optional bulk: a run of data blocks.
 //!
-//! A channel is either a *call* or a *stream*, and each kind has its own limited number of slots. A call completes
-//! without waiting for a client, so callers may wait for a slot. A stream lasts as long as a client needs it, and is
-//! rejected if no slot is free. This rules out deadlock, on one link or across several.
+//! A channel is either a *call* or a *stream*. A link allows a limited number of each kind, so an open channel occupies
+//! a *slot*. A call completes without waiting for an S3 client, so callers may wait for a slot. A stream lasts as long
+//! as a client needs it, and is rejected if no slot is free. No slot is thus awaited that a client can hold
+//! indefinitely, which rules out deadlock, on one link or across several.
 //!
 //! Guarantees:
 //! - A channel whose messages are not received blocks neither other channels nor pings.
@@ -233,8 +234,8 @@ impl Link {
         self.begin_call(request).await?.receive().await
     }
 
-    /// Like [`Link::call`], but returns the channel on which the reply arrives. No later message overtakes the request,
-    /// so requests that are sent one after the other arrive in that order.
+    /// Sends a request as [`Link::call`] does, but returns the channel on which the reply will arrive. Once this method
+    /// has returned, no later message can overtake the request.
     ///
     /// # Errors
     /// Returns the errors of [`Link::call`].
@@ -297,7 +298,7 @@ impl Link {
         self.0.late_intervals.get() >= LINK_CONGESTED_INTERVALS
     }
 
-    /// Whether pings are answered without queueing delay.
+    /// Whether pings are answered without queueing delay. A single late ping interval is tolerated.
     pub fn is_prompt(&self) -> bool {
         self.0.late_intervals.get() <= 1
     }

@@ -1,9 +1,12 @@
 //! The state machine of one end of a link: its channels, their flow-control windows, and the send queue. It does no I/O
 //! and reads no clock.
 //!
-//! Each end closes a channel once, by sending its last message or by dropping it. When both ends
-//! have closed it, the channel's slot is released. Ids are never reused, so a late frame cannot be
-//! mistaken for part of a newer channel.
+//! Each end closes a channel once, by sending its last message or by dropping it. When both ends have closed it, the
+//! channel's slot is released. Ids are never reused, so a late frame cannot be mistaken for part of a newer channel.
+//!
+//! A channel's *window* limits the bytes that it may have sent before the receiver has consumed them. A small part of
+//! the window is the channel's own *share*. The rest comes from a *pool* that all channels of one direction compete
+//! for. A channel's *owner* is the local holder of its `Channel`.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -390,13 +393,14 @@ impl Table {
         wake(&mut self.task);
     }
 
-    /// Whether the send queue is so long that the peer cannot be reading.
+    /// Whether the send queue is so long that the peer has evidently stopped reading.
     pub fn is_unread(&self) -> bool {
         self.queue.len() > 2 * LINK_QUEUE_BYTES
     }
 
-    /// Replaces `out` with the next frames to send: all small ones, then one frame of a long message. Returns that
-    /// message and the range of its bulk that must be written after `out`.
+    /// Replaces `out` with the next frames to send: the queued frames, and then frames of long messages, round-robin.
+    /// It stops at the first frame whose part of the bulk is too large to copy. It then returns that message, and the
+    /// range of its bulk that must be written after `out`.
     pub fn next(&mut self, out: &mut Vec<u8>) -> Option<(Outgoing, Range<usize>)> {
         out.clear();
         out.shrink_to(LINK_QUEUE_BYTES);
@@ -434,6 +438,8 @@ impl Table {
     /// Polls for the next message of a channel.
     pub fn poll_receive(&mut self, channel: u64, cx: &Context<'_>) -> Poll<Result<Message, End>> {
         let entry = entry_of(&mut self.entries, channel);
+
+        // Asking for the next message shows that the owner has consumed the previous one.
         entry.consumed += std::mem::take(&mut entry.in_use);
         let received = match entry.arrived.pop_front() {
             Some(message) => {
@@ -447,6 +453,7 @@ impl Table {
             }
         };
 
+        // Return the consumed bytes to the sender in batches, rather than with one frame for each message.
         if entry.consumed >= share(channel) / 2 && entry.remote_end.is_none() {
             let consumed_bytes = std::mem::take(&mut entry.consumed);
             self.incoming

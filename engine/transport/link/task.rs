@@ -126,7 +126,8 @@ impl<S: Fn(Channel)> Task<S> {
         } else {
             self.input.copy_within(self.read.clone(), 0);
             self.read = 0..self.read.len();
-            // Read only the header, so that the bulk after it can be read directly into the message's buffer.
+            // If a long message probably continues, read only the next header. The bulk after that header can then be
+            // read directly into the message's buffer.
             let is_head = self.expects_more && self.frame.is_none() && self.read.is_empty();
             let length = if is_head { HEAD_BYTES } else { READ_BYTES };
             let space = &mut self.input[self.read.end..][..length];
@@ -206,7 +207,7 @@ impl<S: Fn(Channel)> Task<S> {
                     }
                     _ => {
                         // The pong may be queued behind blocks. A peer that still sends on its channels is busy, not
-                        // down.
+                        // down, so restart the ping's timeout.
                         if let Some(ping) = &mut self.ping {
                             ping.ticks = 1;
                         }

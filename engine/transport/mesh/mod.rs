@@ -17,7 +17,7 @@ use crate::error::{Error, Result};
 use crate::io::{self, OneshotSender, Permit, Receiver, Semaphore, Sender, mailboxes, oneshot};
 use crate::limits::QUEUE_TIMEOUT;
 
-/// A class of requests with its own permits, so that requests in one lane do not wait for those in the other.
+/// A kind of request with its own permits, so that requests in one lane do not wait for those in the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
     /// Requests that complete quickly.
@@ -110,7 +110,8 @@ impl<R> OpenTable<R> {
     }
 }
 
-/// Not `FnMut`: a task spawned by the handler runs immediately, and may re-enter it with a request to the same core.
+/// Not `FnMut`, because a request to the same core calls the handler directly, in addition to the task that serves the
+/// other cores.
 type Handler<Q, R> = Rc<dyn Fn(Q, Replier<R>)>;
 
 struct MeshInner<Q, R> {

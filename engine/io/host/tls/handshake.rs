@@ -108,8 +108,8 @@ async fn run<C: Side>(
 
         let mut header = [0; HEADER_BYTES];
         socket.read_exact(&mut header).await?;
-        // Reject other protocols immediately. Otherwise their bytes would be taken for a record length, and the
-        // handshake would wait for that much data.
+        // TLS's content types are 20 to 23. Reject other protocols immediately. Otherwise their bytes would be taken
+        // for a record length, and the handshake would wait for that much data.
         if !(20..=23).contains(&header[0]) {
             return Err(invalid(rustls::InvalidMessage::InvalidContentType.into()));
         }
