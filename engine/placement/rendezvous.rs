@@ -23,6 +23,8 @@ use crate::ids::mix64;
 const PROBABILITY_MAX: f64 = 255.0 / 256.0;
 /// The number of bisection steps used to solve an equation.
 const BISECTIONS: u32 = 48;
+/// Dividing a probability by this makes it so small that the correction of the weights is negligible.
+const NO_CORRECTION_DIVISOR: f64 = 1024.0;
 
 /// The positions of the drives, nearest first.
 type Order = Box<[u16]>;
@@ -122,11 +124,11 @@ pub(super) fn correct_weights(
             group_limit
         };
         let target_shards = share(units, share_scale).min(capacity(units) * PROBABILITY_MAX);
-        let is_plain = shards == 1 || (is_independent && capacity(units) == 1.0);
+        let takes_one_unit = shards == 1 || (is_independent && capacity(units) == 1.0);
         // Where only one unit is chosen, plain weights have no bias. Solve for a tiny probability there, for which the
         // correction leaves the ratios of the weights as they are.
-        let target_shards = if is_plain {
-            target_shards / 1024.0
+        let target_shards = if takes_one_unit {
+            target_shards / NO_CORRECTION_DIVISOR
         } else {
             target_shards
         };

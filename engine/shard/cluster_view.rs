@@ -135,7 +135,8 @@ impl ClusterView {
         let is_full_among = |is_counted: &dyn Fn(u16) -> bool| {
             let states = || lacks_space.iter().filter(|(node, _)| is_counted(**node));
             let count = |state| states().filter(|(_, it)| **it == state).count();
-            count(Some(true)) > 0 && 2 * count(Some(false)) <= states().count()
+            let does_majority_have_space = 2 * count(Some(false)) > states().count();
+            count(Some(true)) > 0 && !does_majority_have_space
         };
         let is_voter = |node| voters.contains(&u64::from(node));
         drives.set_metadata_full(is_full_among(&is_voter) || is_full_among(&|_| true));

@@ -276,6 +276,7 @@ impl ClusterView {
             .place_on_healthy_drives()
             .or_else(|| new_blob.place_as_last_resort());
         let Some((profile, drives)) = placed else {
+            // If the blob could be placed but for the free space, report a full cluster.
             let are_full = layout
                 .place(partition, target_profile, |drive| {
                     self.reported_condition(drive).is_available()

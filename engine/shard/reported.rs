@@ -19,6 +19,7 @@ pub(super) struct Reported {
 }
 
 impl Reported {
+    /// Returns whether the shard may be reported now, and if so, counts the report.
     pub(super) fn admit(&mut self, shard: UnconfirmedShard) -> bool {
         if self.since.elapsed() > REPORT_INTERVAL {
             *self = Reported {

@@ -297,6 +297,7 @@ fn is_too_wide_for_class(class_layout: &Layout, group: &Group) -> bool {
         && !class_layout.is_safer(group.profile, class_layout.profile())
 }
 
+/// Plans one group. A *shard* is an index into [`Group::drives`], and a *position* is an index into [`Layout::drives`].
 struct Planner<'a> {
     topology: &'a Topology,
     /// The topology's layout for the group's class.
@@ -313,6 +314,13 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Returns the first of these steps that is needed and possible now:
+    ///
+    /// 1. An [urgent](Reason::is_urgent) re-encoding.
+    /// 2. The rebuild of a lost shard, which is damaged, was never written, or is on a drive that is out or removed.
+    /// 3. The move of a shard off a draining or corrupting drive.
+    /// 4. Only if the group [is whole](Planner::is_whole): any other re-encoding, a better spread, a move to the
+    ///    group's class of drives, and rebalancing.
     fn next(&self) -> Option<(Reason, Action)> {
         let shards = || 0..self.group.drives.len();
         let is_lost = |shard: &usize| {
@@ -342,22 +350,25 @@ impl<'a> Planner<'a> {
             return Some((Reason::Repair, action));
         }
 
-        let mut draining = shards().filter(|shard| {
+        let must_leave = |shard: &usize| {
             self.role(*shard) == Some(Role::Draining) || self.is_on_corrupting_drive(*shard)
-        });
-        let drain =
-            draining
-                .find_map(|shard| self.relocate(shard))
-                .map(|relocation| match &reencode {
-                    // The blob is too wide for its class, so re-encode it now. If only this shard were moved, it would
-                    // go to the other class, and the re-encoding would soon move it again.
-                    Some((Reason::Transition, action)) => (Reason::Drain, action.clone()),
-                    _ => (Reason::Drain, relocation),
-                });
+        };
+        if let Some(relocation) = shards()
+            .filter(must_leave)
+            .find_map(|shard| self.relocate(shard))
+        {
+            let action = match reencode {
+                // The blob is too wide for its class, so re-encode it now. If only this shard were moved, it would go
+                // to the other class, and the re-encoding would soon move it again.
+                Some((Reason::Transition, reencoding)) => reencoding,
+                _ => relocation,
+            };
+            return Some((Reason::Drain, action));
+        }
 
         // The optional steps wait until the group is whole, so that they never compete with its repair.
-        if drain.is_some() || !self.is_whole() {
-            return drain;
+        if !self.is_whole() {
+            return None;
         }
         reencode
             .or_else(|| Some((Reason::Spread, self.spread()?)))
@@ -365,6 +376,7 @@ impl<'a> Planner<'a> {
             .or_else(|| Some((Reason::Rebalance, self.rebalance()?)))
     }
 
+    /// The role of a shard's drive; `None` if the shard was never written, or its drive was removed.
     fn role(&self, shard: usize) -> Option<Role> {
         self.layout
             .drive(self.group.drives[shard])
@@ -415,6 +427,11 @@ impl<'a> Planner<'a> {
             .collect()
     }
 
+    /// Writes the group's blobs again with their wanted profile. Returns `None` in these cases:
+    ///
+    /// - Too few shards are readable, or too few drives accept the new shards.
+    /// - The reason is a transition, and the new shards would be partly outside their class, or less safe.
+    /// - The group can wait, and would be safer once the drives that are full or down are usable again.
     fn reencode(&self, reason: Reason) -> Option<Action> {
         let sources = (0..self.group.drives.len())
             .filter(|shard| self.is_source(*shard))
@@ -473,9 +490,8 @@ impl<'a> Planner<'a> {
         let mut shards = 0..self.group.drives.len();
         let margin = self.group.margin(|drive| self.topology.is_available(drive));
         if reason == Reason::Drain && margin > 0 {
-            shards.all(|shard| {
-                self.counts_for_tolerance(shard) || self.may_stay(shard) && !self.is_source(shard)
-            })
+            let is_on_restarting_node = |shard| self.may_stay(shard) && !self.is_source(shard);
+            shards.all(|shard| self.counts_for_tolerance(shard) || is_on_restarting_node(shard))
         } else {
             shards.all(|shard| self.counts_for_tolerance(shard))
         }
