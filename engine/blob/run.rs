@@ -185,7 +185,7 @@ pub async fn verify_shard(
     let step = REBUILD_BLOCKS.max(4);
     for start in (0..blocks).step_by(step) {
         let stripes = start..blocks.min(start + step as u64);
-        let len = blob.framed(blob.shard_at(index), &stripes);
+        let len = blob.framed_bytes(blob.shard_at(index), &stripes);
         let held = memory
             .acquire(BudgetClass::Large, len + io::ALIGNMENT)
             .await?;

@@ -60,7 +60,7 @@ impl BlobRef {
     }
 
     /// Returns the framed length of a shard's blocks in these stripes, in bytes.
-    pub(crate) fn framed(&self, shard: u8, stripes: &Range<u64>) -> usize {
+    pub(crate) fn framed_bytes(&self, shard: u8, stripes: &Range<u64>) -> usize {
         let last = self.layout().payload(Position {
             shard,
             stripe: stripes.end - 1,
@@ -70,7 +70,7 @@ impl BlobRef {
 
     /// Returns the id that the checksum of payload block `block` covers: its blob, its shard, and its index in that
     /// shard.
-    pub(crate) fn place(&self, block: u64) -> BlockId {
+    pub(crate) fn block_id(&self, block: u64) -> BlockId {
         let Position { shard, stripe } = Position::of_block(self.profile, block);
         BlockId {
             data_id: self.data_id,

@@ -427,7 +427,10 @@ impl RemoteReader {
     }
 
     async fn read_unpinned(&self, stripes: Range<u64>) -> Result<Buf> {
-        let len = self.shard.blob.framed(self.shard.name.shard, &stripes);
+        let len = self
+            .shard
+            .blob
+            .framed_bytes(self.shard.name.shard, &stripes);
         let read = ReadBlocks {
             shard: Some(BlobIds::one(self.shard.name)),
             start: stripes.start,

@@ -150,7 +150,10 @@ impl LocalReader {
     pub(crate) async fn read(&self, stripes: Range<u64>) -> Result<(Buf, usize)> {
         let located = self.locate().await?;
         let offset = stripes.start * BLOCK_BYTES as u64;
-        let len = self.shard.blob.framed(self.shard.name.shard, &stripes);
+        let len = self
+            .shard
+            .blob
+            .framed_bytes(self.shard.name.shard, &stripes);
         read_located(&self.drive, &located, offset, len, self.source).await
     }
 

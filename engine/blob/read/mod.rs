@@ -413,7 +413,7 @@ impl BlobReader {
             .ok_or(Corrupt::Short)?;
         let (len, tag) = self
             .encryption
-            .decode(framed, block, self.blob.place(block))?;
+            .decode(framed, block, self.blob.block_id(block))?;
         if len != expected_len {
             return Err(Corrupt::Block(block as u32).into());
         }
@@ -598,7 +598,7 @@ fn buffer_bytes(blob: &BlobRef, blocks: &Range<u64>) -> usize {
     } else {
         0
     };
-    blob.framed(0, blocks).next_multiple_of(ALIGNMENT) + alignment_slack
+    blob.framed_bytes(0, blocks).next_multiple_of(ALIGNMENT) + alignment_slack
 }
 
 /// Returns the first block after `from` at which an extent may begin. Ending a read there also keeps reads aligned.

@@ -358,7 +358,10 @@ impl Sources {
             io::yield_if_needed().await;
         }
 
-        out.set_len(self.blob.framed(self.blob.shard_at(self.index), &stripes));
+        out.set_len(
+            self.blob
+                .framed_bytes(self.blob.shard_at(self.index), &stripes),
+        );
         Ok(out)
     }
 
