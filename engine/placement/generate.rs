@@ -189,7 +189,7 @@ pub(super) fn topologies() -> impl Strategy<Value = Topology> {
     let others = select(vec![
         Condition::Down,
         Condition::Faulty,
-        Condition::Skipped,
+        Condition::FaultyLink,
         Condition::Opening,
         Condition::Full,
         Condition::AlmostFull,

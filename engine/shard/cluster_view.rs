@@ -149,7 +149,7 @@ impl ClusterView {
 
     pub(super) fn condition(&self, drive: DriveId) -> Condition {
         match self.reported_condition(drive) {
-            Condition::Up if self.0.links.is_skipped(drive.node()) => Condition::Skipped,
+            Condition::Up if self.0.links.is_skipped(drive.node()) => Condition::FaultyLink,
             Condition::Full | Condition::AlmostFull | Condition::Corrupting
                 if self.0.links.is_skipped(drive.node()) =>
             {

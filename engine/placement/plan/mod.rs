@@ -35,7 +35,7 @@ pub enum Condition {
     /// The drive works, but the links to its node keep failing, so the node is
     /// [skipped](crate::transport::peer_health). The drive's shards do not count as available, and reads and writes use
     /// the drive only as a last resort.
-    Skipped,
+    FaultyLink,
     /// The drive is loading its index. Its shards are not available yet, but need no repair.
     Opening,
     /// The drive works, but has no room for more shards.
@@ -54,7 +54,7 @@ impl Condition {
     pub fn is_available(self) -> bool {
         !matches!(
             self,
-            Condition::Down | Condition::Faulty | Condition::Skipped | Condition::Opening
+            Condition::Down | Condition::Faulty | Condition::FaultyLink | Condition::Opening
         )
     }
 }

@@ -155,7 +155,7 @@ async fn data_objection(
     if objects.count.blobs > 0 {
         let remedy = if awaits_readmission(&admin.metadata) {
             Remedy::Readmission
-        } else if topology.conditions.contains(&Condition::Skipped) {
+        } else if topology.conditions.contains(&Condition::FaultyLink) {
             Remedy::WorkingLink
         } else if topology.conditions.contains(&Condition::Opening) {
             Remedy::OpenDrives

@@ -331,7 +331,7 @@ fn nodes_that_owe_room(topology: &Topology, running: &BTreeSet<u16>) -> BTreeSet
         // A drive that is opening, or is behind a faulty link, is an obstacle of another kind.
         if matches!(
             condition,
-            Condition::Up | Condition::Opening | Condition::Skipped
+            Condition::Up | Condition::Opening | Condition::FaultyLink
         ) {
             without_room.remove(&drive.id.node());
         }

@@ -175,7 +175,8 @@ impl<'a> Debts<'a> {
     }
 
     fn is_observed(&self, drive: DriveId) -> bool {
-        self.running.contains(&drive.node()) && self.topology.condition(drive) != Condition::Skipped
+        self.running.contains(&drive.node())
+            && self.topology.condition(drive) != Condition::FaultyLink
     }
 }
 

@@ -21,7 +21,7 @@ pub fn attempts_writes(topology: &Topology) -> bool {
     let has_room = |drive| {
         matches!(
             topology.condition(drive),
-            Condition::Up | Condition::Skipped | Condition::Corrupting
+            Condition::Up | Condition::FaultyLink | Condition::Corrupting
         )
     };
     topology
@@ -164,7 +164,7 @@ mod tests {
         });
         let mut topology =
             Topology::healthy(Rc::new(Layout::new(drives.to_vec(), Policy::default())));
-        topology.conditions[1] = Condition::Skipped;
+        topology.conditions[1] = Condition::FaultyLink;
         assert!(attempts_writes(&topology));
         assert!(!accepts_writes(&topology, |_| false));
         topology.conditions[1] = Condition::Faulty;

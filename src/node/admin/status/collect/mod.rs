@@ -454,7 +454,7 @@ fn drives(
         };
 
         // A faulty link hides a drive from this node, but does not undo its verification.
-        let is_behind_faulty_link = topology.condition(id) == Condition::Skipped;
+        let is_behind_faulty_link = topology.condition(id) == Condition::FaultyLink;
         let verified = topology.is_verified(id)
             || (is_behind_faulty_link && !topology.unverified.contains(&id));
         let class = if has_both_classes {
@@ -564,7 +564,7 @@ fn data(admin: &Admin, topology: &Topology, redundancy: &Redundancy, members: &[
         // The layout is empty only before a new node has read its metadata.
         accepts_writes: !admin.drives().is_metadata_full()
             && (topology.layout.drives().is_empty() || tolerance::attempts_writes(topology)),
-        skips_drives: topology.conditions.contains(&Condition::Skipped),
+        skips_drives: topology.conditions.contains(&Condition::FaultyLink),
         profile: topology.layout.for_blob(None, None).profile().to_string(),
         cluster_profile: topology.layout.profile().to_string(),
         pinned_profile: settings
