@@ -254,7 +254,7 @@ pub const IDS_PER_REQUEST: usize = if cfg!(sim) { 2 } else { 500 };
 /// Maximum number of blocks of one shard in a step of a rebuild or a scrub; a power of two.
 pub const REBUILD_BLOCKS: usize = if cfg!(sim) { 2 } else { PIECE_BLOCKS };
 /// Longest read that covers several neighbouring shards, for the scrub and for moving shards in disk order, bytes.
-pub const SWEEP_READ_BYTES: usize = REBUILD_BLOCKS * BLOCK_BYTES;
+pub const SPAN_READ_BYTES: usize = REBUILD_BLOCKS * BLOCK_BYTES;
 /// Maximum number of steps that the rebuild of one shard reads at the same time.
 pub const REBUILD_STEPS_IN_FLIGHT: usize = 3;
 /// Maximum number of shards from peers that are tracked until a command references them. Orphans among any further
@@ -296,4 +296,4 @@ const _: () = assert!(EXTENT_SEGMENT_BYTES <= 8 << 32 && LOG_SEGMENT_BYTES <= 8 
 const _: () =
     assert!(SMALL_SHARD_BYTES < LINK_SHARE_BYTES && SMALL_SHARD_BYTES <= MAX_RECORD_BODY_BYTES);
 const _: () = assert!(MAX_RECORD_BODY_BYTES <= LINK_BULK_BYTES);
-const _: () = assert!(SWEEP_READ_BYTES <= LINK_BULK_BYTES && IDS_PER_REQUEST <= LOCATED_PARTS);
+const _: () = assert!(SPAN_READ_BYTES <= LINK_BULK_BYTES && IDS_PER_REQUEST <= LOCATED_PARTS);

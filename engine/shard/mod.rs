@@ -29,8 +29,8 @@ mod reported;
 mod request;
 mod server;
 mod slots;
+mod span;
 mod stragglers;
-mod sweep;
 #[cfg(test)]
 pub(crate) mod test_harness;
 mod writer;
@@ -65,7 +65,7 @@ pub use request::Withheld;
 use request::{MeshRequest, MeshResponse, StoreId};
 pub use server::serve;
 use smallvec::SmallVec;
-pub use sweep::ExpectedShard;
+pub use span::ExpectedShard;
 pub(crate) use writer::Blocks;
 #[cfg(test)]
 pub(crate) use writer::LocalWriter;

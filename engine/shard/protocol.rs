@@ -160,7 +160,7 @@ pub(super) struct Places {
 }
 
 /// A request to read at most [`crate::limits::LOCATED_PARTS`] shards of one drive, with at most
-/// [`crate::limits::SWEEP_READ_BYTES`] in total.
+/// [`crate::limits::SPAN_READ_BYTES`] in total.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(super) struct WholeShards {
     #[prost(message, repeated, tag = "1")]

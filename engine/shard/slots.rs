@@ -23,7 +23,7 @@ pub(super) struct DriveResources {
     pub(super) files: Rc<Files>,
     /// Whether a read has timed out.
     pub(super) read_timed_out: Cell<bool>,
-    pub(super) last_page: Cell<Option<super::sweep::LastPage>>,
+    pub(super) last_page: Cell<Option<super::span::LastPage>>,
     /// Bounds the writes of extents in flight.
     pub(super) write_slots: Semaphore,
     /// The tasks that open the stores. Until they finish, they may change the drive's directories.

@@ -24,7 +24,7 @@ use crate::frame::{block_count, framed_len};
 use crate::hash::Ranges;
 use crate::limits::{
     BLOCK_BYTES, LINK_BULK_BYTES, LOCATED_PARTS, MAX_RECORD_BODY_BYTES, PIECE_BLOCKS,
-    SMALL_BLOB_BYTES, SWEEP_READ_BYTES,
+    SMALL_BLOB_BYTES, SPAN_READ_BYTES,
 };
 use crate::placement::DriveId;
 use crate::transport::link::{Channel, Message};
@@ -168,7 +168,7 @@ fn names_on_one_drive(
 async fn read_all(shards: &ShardStore, request: WholeShards) -> Result<Buf> {
     let (drive, names) = names_on_one_drive(shards, &request.shards)?;
     let total_bytes: u64 = request.lengths.iter().copied().map(u64::from).sum();
-    if request.lengths.len() != names.len() || !(1..=SWEEP_READ_BYTES as u64).contains(&total_bytes)
+    if request.lengths.len() != names.len() || !(1..=SPAN_READ_BYTES as u64).contains(&total_bytes)
     {
         return Err(MALFORMED);
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use engine::blob::is_damage;
 use engine::drives::UnconfirmedShard;
 use engine::io::now;
-use engine::limits::SWEEP_READ_BYTES;
+use engine::limits::SPAN_READ_BYTES;
 use engine::placement::{PARTITIONS, Partition};
 use engine::rate::RateLimiter;
 use engine::shard::{Drive, LocalDrive, Place};
@@ -71,7 +71,7 @@ impl Stretch {
             return;
         }
 
-        let limit = self.cost_done + SWEEP_READ_BYTES as u64;
+        let limit = self.cost_done + SPAN_READ_BYTES as u64;
         while self.cost_done < limit
             && let Some(next) = self.window.pop()
         {
@@ -227,7 +227,7 @@ impl DriveReader {
     async fn verify(&self, batch: &[OrderedShard]) -> Result<ScrubFindings, JobError> {
         let mut findings = ScrubFindings::default();
         let shards: Vec<_> = batch.iter().map(|ordered| ordered.shard).collect();
-        let results = self.drive.sweep(&shards, &self.limiter).await?;
+        let results = self.drive.verify_all(&shards, &self.limiter).await?;
 
         let mut suspects = Vec::new();
         let mut sizes = Vec::new();

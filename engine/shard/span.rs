@@ -22,7 +22,7 @@ use crate::error::{Corrupt, Result};
 use crate::frame::{BlockId, block_count, block_len, framed_len, framed_offset, verify_block};
 use crate::ids::DataId;
 use crate::io::{ALIGNMENT, Instant, align_down, align_up, now, yield_if_needed};
-use crate::limits::SWEEP_READ_BYTES;
+use crate::limits::SPAN_READ_BYTES;
 use crate::placement::DriveId;
 use crate::rate::RateLimiter;
 use crate::segment::{self, Location};
@@ -90,7 +90,7 @@ impl<T> Span<'_, T> {
 
         let offset = next.offset.checked_sub(range.offset)?;
         let length = offset + u64::from(next.length);
-        if !is_adjacent || length > SWEEP_READ_BYTES as u64 {
+        if !is_adjacent || length > SPAN_READ_BYTES as u64 {
             return None;
         }
 
@@ -149,7 +149,7 @@ impl Drive {
         Ok(places.into_iter().zip(shards).map(of_blob).collect())
     }
 
-    /// Reads whole shards, at most [`SWEEP_READ_BYTES`] in total, with shared reads for adjacent shards. Returns their
+    /// Reads whole shards, at most [`SPAN_READ_BYTES`] in total, with shared reads for adjacent shards. Returns their
     /// framed blocks, one shard after the other, without verifying them. A shard that the drive does not have is
     /// returned as zeros, which fail verification.
     ///
@@ -312,7 +312,7 @@ impl LocalDrive {
     ///
     /// # Errors
     /// Fails if the drive is missing or hung, or if a core is overloaded or stopping.
-    pub async fn sweep(
+    pub async fn verify_all(
         &self,
         shards: &[ExpectedShard],
         limiter: &RateLimiter,
@@ -455,7 +455,10 @@ mod tests {
             }
             let limiter = RateLimiter::new(u64::MAX);
             let mut expected = vec![Ok(()); sizes.len()];
-            assert_eq!(drive.sweep(&shards, &limiter).await, Ok(expected.clone()));
+            assert_eq!(
+                drive.verify_all(&shards, &limiter).await,
+                Ok(expected.clone())
+            );
 
             let located = drive
                 .locate_all(&names_of(&shards, drive.id()), Hold::Extents)
@@ -468,11 +471,14 @@ mod tests {
             }
             drive.delete(0, vec![shards[1].stored_as]).await.unwrap();
             expected[1] = Err(Error::NotFound);
-            assert_eq!(drive.sweep(&shards, &limiter).await, Ok(expected.clone()));
+            assert_eq!(
+                drive.verify_all(&shards, &limiter).await,
+                Ok(expected.clone())
+            );
 
             shards.reverse();
             expected.reverse();
-            assert_eq!(drive.sweep(&shards, &limiter).await, Ok(expected));
+            assert_eq!(drive.verify_all(&shards, &limiter).await, Ok(expected));
         });
     }
 
@@ -512,7 +518,10 @@ mod tests {
                     .filter(|page| !page.bytes_from(0, range).is_empty())
                     .count();
                 drive.state().last_page.set(page);
-                assert_eq!(drive.sweep(&[*shard], &limiter).await, Ok(vec![Ok(())]));
+                assert_eq!(
+                    drive.verify_all(&[*shard], &limiter).await,
+                    Ok(vec![Ok(())])
+                );
             }
             assert!(shared_pages >= 4, "{shared_pages}");
         });
@@ -541,6 +550,6 @@ mod tests {
         assert_eq!(extend(0, at(12_288, 8)), None);
         assert_eq!(extend(0, at(4104, 8)), None);
         assert_eq!(extend(1, at(4496, 8)), None);
-        assert_eq!(extend(0, at(4496, SWEEP_READ_BYTES as u32)), None);
+        assert_eq!(extend(0, at(4496, SPAN_READ_BYTES as u32)), None);
     }
 }
