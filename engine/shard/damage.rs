@@ -25,7 +25,7 @@ impl ShardStore {
             // The shard may just have been deleted or moved.
             Error::NotFound => {}
             Error::Io { .. } => {
-                tracing::warn!(%blob, drive = %drive.id(), %error, "cannot read a shard")
+                tracing::warn!(%blob, drive = %drive.id(), %error, "cannot read a shard; check the drive")
             }
             // An opening drive and a peer that goes down are logged once elsewhere, rather than for every read.
             Error::Busy(busy::DRIVE_OPENING) => return,
@@ -54,7 +54,7 @@ impl ShardStore {
                             %blob,
                             drive = %drive.id,
                             %error,
-                            "cannot report an unreadable shard to its node"
+                            "cannot report an unreadable shard to its node; a later read or the scrub will find it"
                         );
                     }
                 });

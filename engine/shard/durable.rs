@@ -162,7 +162,7 @@ async fn delete_from(drive: &Drive, blob: BlobRef) {
             blob = %blob.data_id,
             drive = %drive.id(),
             %error,
-            "cannot delete a shard of an abandoned write"
+            "cannot delete a shard of an abandoned write; it will be deleted later as an orphan"
         );
     }
     if let Drive::Local(drive) = drive {
@@ -265,7 +265,7 @@ pub(crate) fn failure_of_shard(error: Error, shards: usize) -> Error {
 /// is logged once elsewhere.
 pub(crate) fn log_failed_shard(error: &Error) {
     if !matches!(error, Error::Unreachable | Error::Closed) {
-        tracing::warn!(%error, "cannot write a shard");
+        tracing::warn!(%error, "cannot write a shard; if this repeats, check `hamster status`");
     }
 }
 

@@ -144,7 +144,8 @@ impl Home {
                 Err(error) => {
                     replier.send(MeshResponse::Store(Err(error)));
                     if let Err(error) = operation.await {
-                        tracing::warn!(%error, "an operation on a hung drive failed after its timeout");
+                        tracing::warn!(%error, "an operation on a hung drive failed after its \
+                             timeout; check the drive");
                     }
 
                     // The caller was told of a failure, but the operation may have stored a shard after all.

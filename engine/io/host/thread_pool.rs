@@ -104,7 +104,11 @@ impl ThreadPool {
                     state.idle += 1;
                 }
                 Err(error) if state.threads == 0 => return Err(error),
-                Err(error) => tracing::warn!(pool = self.0.name, %error, "cannot add a thread"),
+                Err(error) => tracing::warn!(
+                    pool = self.0.name,
+                    %error,
+                    "cannot add a thread, so calls may wait longer; check the limit on threads (`ulimit -u`)"
+                ),
             }
         }
 
