@@ -18,8 +18,8 @@ const PATHS: [&[u8]; 3] = [
 ];
 
 const DIRECTIONS: &str = "\
-This server is Hamster. Its metrics are at /metrics on the console's port (--admin, or --console-address in the image
-for MinIO's users), and on the port of --metrics (HAMSTER_METRICS). They need no token, \
+This server is Hamster. Its metrics are at /metrics on the console's port (--admin, or --console-address in the
+MinIO-compatible image), and on the port of --metrics (HAMSTER_METRICS). They need no token, \
 and their names differ from MinIO's.
 To serve them at this path too, to anyone who can reach it, start the node with --minio-metrics, or the image with
 MINIO_PROMETHEUS_AUTH_TYPE=public.

@@ -40,7 +40,7 @@ BASE_PROGRAMS = (
     "/bin/bash",
     *(f"/usr/bin/{name}" for name in ("chmod", "install", "rm", "true", "unshare")),
 )
-# What the image for MinIO's users and its tests also need of Debian's smallest image.
+# What the MinIO-compatible image and its tests also need of Debian's smallest image.
 MINIO_PROGRAMS = ("getent", "grep", "ln", "mkdir", "rmdir", "chown", "flock", "sleep")
 
 

@@ -1,4 +1,4 @@
-"""Runs the README's commands, the compose files and the image for MinIO's users in a real Docker, through published
+"""Runs the README's commands, the compose files and the MinIO-compatible image in a real Docker, through published
 ports. tests/README.md says how to get a Docker."""
 
 import json
