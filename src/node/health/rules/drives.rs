@@ -19,7 +19,6 @@ const SMALL_ALMOST_FULL_DIVISOR: u64 = 4;
 /// Reports a drive's past corruption, a hold on its orphan sweep, and its most serious current problem.
 pub(super) fn check(found: &mut Observations, status: &Status, member: &Member, drive: &Drive) {
     let name = drive_name(member, drive);
-    let make_room = "add a drive or a node, enlarge this drive, or delete objects";
 
     if let Some(counts) = drive.counts
         && counts.recently_corrupt
@@ -37,10 +36,23 @@ pub(super) fn check(found: &mut Observations, status: &Status, member: &Member, 
         report_held_sweep(found, status, held, &name);
     }
 
+    report_current_problem(found, status, member, drive, &name);
+}
+
+/// Reports only the most serious of a drive's problems. The branches are in the order of severity.
+fn report_current_problem(
+    found: &mut Observations,
+    status: &Status,
+    member: &Member,
+    drive: &Drive,
+    name: &str,
+) {
+    let make_room = "add a drive or a node, enlarge this drive, or delete objects";
+
     if drive.fault.is_some() {
         found.add(
             CheckKind::DriveFault,
-            describe_fault(drive, &name),
+            describe_fault(drive, name),
             remedy(status, member, drive),
         );
     } else if drive.opening {
