@@ -96,7 +96,7 @@ impl Responder {
     }
 }
 
-/// One core's endpoint of the [mesh](crate::transport::mesh) between the cores of a node, to be passed to
+/// One core's endpoint of the [mesh] between the cores of a node, to be passed to
 /// [`ShardStore::open`].
 pub struct ShardStoreInit {
     mesh: MeshInit<MeshRequest, MeshResponse>,

@@ -1,6 +1,6 @@
 //! Creates the audit record of each audited command, writes records to the event log, and lists the stored records.
 //!
-//! Every command of a client or an operator passes through `Metadata::submit`, which calls [`Metadata::begin_audit`]. A
+//! Every command of a client or an operator passes through `Metadata::submit`, which calls `Metadata::begin_audit`. A
 //! command that is submitted without an [`Actor`] is therefore still audited, and is attributed to the cluster.
 //!
 //! Each node logs a record after applying it. Until the cluster has reached [`AUDIT_GENERATION`], apply stores no

@@ -28,7 +28,7 @@
 //! | L21 | fewer batches than the sync marker names        | an acknowledged end was damaged or cut off        | refuse                                    |
 //! | L22 | no sync marker, or an unreadable one            | a crash before its first write, or during a write | go by the segments alone                  |
 //!
-//! A segment that is no longer written and has a [summary](super::summary) is not read, so damage inside that segment
+//! A segment that is no longer written and has a [summary] is not read, so damage inside that segment
 //! (L16, L17) is found only later.
 //!
 //! L21 takes precedence over the rows that discard a torn write. Without a sync marker, a missing end of the log is

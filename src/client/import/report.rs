@@ -102,9 +102,9 @@ pub struct Summary {
     pub updated: u64,
     /// The versions and settings that were deleted.
     pub deleted: u64,
-    /// The findings with [`Severity::Differs`], which leave the data intact.
+    /// The findings with `Severity::Differs`, which leave the data intact.
     pub differences: u64,
-    /// The findings with [`Severity::Failed`].
+    /// The findings with `Severity::Failed`.
     pub failures: u64,
 }
 

@@ -4,9 +4,9 @@
 //! sequence of mistakes, short of erasing disks or confirming a deletion, the operator can therefore get back every
 //! acknowledged object by mounting the right disks and running the command that Hamster suggests.
 //!
-//! At startup, [`store`] collects the facts, and [`decision`] decides. A *restore* ([`automatic`]) needs no operator,
+//! At startup, [`store`] collects the facts, and `decision` decides. A *restore* ([`automatic`]) needs no operator,
 //! and runs only if no acknowledged write is lost. `hamster recover` may lose writes, so an operator must confirm it.
-//! Both build a [`Recovery`] from the logs that [`sources`] finds and [`ranking`] puts in order. [`phase`] and
+//! Both build a [`Recovery`] from the logs that `sources` finds and `ranking` puts in order. [`phase`] and
 //! [`replaced`] make each step safe to interrupt.
 //!
 //! The code that works on logs and stores is in the `raft` crate's module `recovery`.

@@ -49,7 +49,7 @@ pub struct RecoveryOptions<'a> {
     pub from: Option<&'a BackupFile>,
     /// Whether to go back to the time of the backup, even if a log continues it.
     pub discards_log: bool,
-    /// The [id](OtherTimeline::id) of the timeline to recover; `None` for the one that [`super::ranking`] puts first.
+    /// The [id](OtherTimeline::id) of the timeline to recover; `None` for the one that `ranking` puts first.
     pub timeline: Option<u64>,
     /// The node's surviving drives, if its data directory is lost.
     pub drives: &'a [PathBuf],

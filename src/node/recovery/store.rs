@@ -1,5 +1,5 @@
 //! Opens the metadata store before the cores start. It collects the facts about the data directory and the drives, and
-//! carries out the [decision](super::decision). The [parent module](super) defines the terms.
+//! carries out the decision. The [parent module](super) defines the terms.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -8,7 +8,7 @@
 //!   [`OTHER`] if the name has no series.
 //! - A series starts at zero and only grows. When it is removed, its counts do not move to [`OTHER`], so `rate()` shows
 //!   no false peak.
-//! - If all series are in use, a name replaces the least busy name that has a series, once it is [`TAKEOVER_FACTOR`]
+//! - If all series are in use, a name replaces the least busy name that has a series, once it is `TAKEOVER_FACTOR`
 //!   times as busy. Idle buckets therefore cannot keep a busy bucket in [`OTHER`].
 //! - After the first [`SERIES_MAX`] series, only one series begins per tick, for the busiest name without one. A key
 //!   that keeps creating buckets therefore cannot flood Prometheus with series.
