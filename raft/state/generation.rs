@@ -94,6 +94,8 @@ pub const IAM_GENERATION: u32 = 10;
 /// The generation from which a key of `mc admin` records its creator, its lockout and its right to make service
 /// accounts.
 pub const SELF_SERVICE_GENERATION: u32 = 10;
+/// The generation from which repair may write a moved shard to a drive of another node.
+pub const REMOTE_MOVE_GENERATION: u32 = 10;
 
 impl SettingsRecord {
     /// The cluster's generation, which all members support.

@@ -615,12 +615,8 @@ impl<K: Kv> ApplyThread<K> {
             transaction.begin_entry(stamp.unwrap_or(Stamp::at(at_ms)))?;
             for command in commands {
                 let id = command.command_id;
-                let shards = command
-                    .kind
-                    .as_ref()
-                    .and_then(CommandKind::new_blob)
-                    .into_iter()
-                    .flat_map(BlobRecord::shards);
+                let blob = command.kind.as_ref().and_then(blob_with_new_shards);
+                let shards = blob.into_iter().flat_map(BlobRecord::shards);
                 let origin = Origin::of(id.to_bytes()).map(|(origin, _)| origin);
                 // `drives.arrivals` lists only the shards that other nodes have written to this node.
                 let is_foreign = origin.is_some_and(|origin| origin.node != self.drives.node);
@@ -752,6 +748,17 @@ impl<K: Kv> ApplyThread<K> {
         self.progress.set_applied(self.applied.last_index());
         self.progress.log_signals.raise_all();
         Ok(self.applied.clone())
+    }
+}
+
+/// Returns the blob for which a command's proposer has written shards, if there is one.
+///
+/// That is more than [`CommandKind::new_blob`]: a move writes one new shard for an existing blob. The orphan sweep
+/// would delete that shard if apply left it among the arrivals.
+fn blob_with_new_shards(command: &CommandKind) -> Option<&BlobRecord> {
+    match command {
+        CommandKind::ChangeBlob(change) => Some(&change.new),
+        other => other.new_blob(),
     }
 }
 

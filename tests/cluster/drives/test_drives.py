@@ -633,6 +633,41 @@ def test_a_drain_passes_over_a_drive_that_has_room_only_for_small_shards(lab, no
 
 
 @pytest.mark.root
+def test_the_orphan_sweep_keeps_a_shard_that_a_peer_has_moved_here(lab):
+    """Regression: the sweep deleted it, and `status` went on counting it.
+
+    A node normally rebuilds shards on its own drives. It writes to a peer only if the shard does not fit."""
+
+    def add_node():
+        node = lab.node(drives=0, cores=1)
+        node.drives = [disk.mounted(1024)]
+        node.start()
+        lab.settle()
+        return node
+
+    first = add_node()
+    first.set_up()
+    drained = add_node()
+    first.does("profile", "1+1", "--yes")
+    first.does("tune", "--repair-rate", "400MiB")
+    first.fill("large", 12, 30 * MIB)
+
+    # The planner prefers this node, which has room only for small shards.
+    preferred = add_node()
+    disk.fill(preferred.drives[0], 275 * MIB)
+    until(lambda: preferred.drive(preferred.drives[0])["room_bytes"] < 30 * MIB, what="the drive to fill up")
+    first.does("tune", "--node", preferred.name, "--capacity", "100TB")
+    receiver = add_node()
+    first.does("drain", "--node", drained.name, "--yes")
+    assert receiver.shards(receiver) > 0
+
+    # Nothing shows a sweep that has found no work. It runs every ten seconds, for shards that are ten seconds old.
+    time.sleep(30)
+    assert receiver.metric("hamster_orphans_deleted_total") == 0
+    assert "the scrub found no damage" in first.does("scrub")
+
+
+@pytest.mark.root
 def test_the_shards_of_a_drive_whose_cable_is_pulled_are_not_called_corrupt(lab):
     node, point = node_with_own_disk(lab)
     objects = node.fill("k", 40, 300_000)

@@ -16,6 +16,7 @@ use engine::placement::plan::{Action, Condition, Reason, Step};
 use engine::placement::{DriveId, Profile};
 use engine::shard::{BlobRef, Durable, LocalDrive};
 use raft::state::command::Outcome;
+use raft::state::generation::REMOTE_MOVE_GENERATION;
 use raft::state::record::BlobRecord;
 use s3::request::encryption::KeyResolver;
 
@@ -161,6 +162,14 @@ impl Repairer {
         let other = topology
             .plan(&group)
             .filter(|other| other.reason <= Reason::Drain)?;
+
+        // A node of version 0.4 takes a shard that a peer has moved to it for an orphan, and deletes it.
+        if let Action::Move { to, .. } = other.action
+            && to.node() != self.context.cluster.number()
+            && self.context.metadata.generation() < REMOTE_MOVE_GENERATION
+        {
+            return None;
+        }
         Some(other.action)
     }
 
