@@ -470,7 +470,7 @@ fn revoke_fully(remote: &Remote, request: &RevokeRequest) -> Result<RevokeReport
 
     let mut revoked = Vec::new();
     for _ in 0..ROUNDS_MAX {
-        let mut report = remote.call::<RevokeKey>(request)?;
+        let mut report = revoke_once(remote, request)?;
         revoked.append(&mut report.revoked_accounts);
         if !report.is_paused {
             report.revoked_accounts = revoked;
@@ -486,6 +486,19 @@ fn revoke_fully(remote: &Remote, request: &RevokeRequest) -> Result<RevokeReport
          --minio-compat off`, and try again",
         request.name
     )))
+}
+
+/// Sends one request to revoke a key. A revocation is urgent, so it must also work at a node of version 0.4.
+fn revoke_once(remote: &Remote, request: &RevokeRequest) -> Result<RevokeReport> {
+    match remote.call::<RevokeKey>(request) {
+        // Version 0.4 rejects these two fields as unknown. It has no IAM users, and never pauses.
+        Err(Error::Usage(_)) => remote.call::<RevokeKey>(&RevokeRequest {
+            allows_iam_user: false,
+            may_pause: false,
+            ..request.clone()
+        }),
+        result => result,
+    }
 }
 
 fn revoke(remote: &Remote, request: &RevokeRequest, out: Out<'_>) -> Result<()> {

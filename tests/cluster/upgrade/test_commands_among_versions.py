@@ -50,6 +50,11 @@ def test_the_new_command_line_asks_for_the_restart_of_a_node_of_0_4(lab):
     assert over_http(node, "bucket", "create", "accepted")[0] == 0
     code, said = over_http(node, "bucket", "list")
     assert code == 0 and "accepted" in said and BUCKET in said and "refused" not in said
+    for words in (["create", "stolen"], ["revoke", "stolen"]):
+        code, said = over_http(node, "key", *words)
+        assert code == 0, said
+    assert "stolen" not in over_http(node, "key", "list")[1]
+
     code, said = over_http(node, "tune", "--bucket-limit", "5000")
     assert code != 0 and "bucket_limit" in said and "use the same version" in said
 
