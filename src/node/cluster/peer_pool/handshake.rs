@@ -50,8 +50,8 @@ const OTHER_KEY: &str = "the certificate's key is not the key that this member j
     member was readmitted with another data directory, run `hamster join --readmit` on it again";
 const UNKNOWN: &str = "the cluster has no member with this id";
 const OLD_PEER: &str = "the cluster still has the formats of Hamster 0.3, and versions after \
-    0.4 cannot share a cluster with 0.3: upgrade every node to 0.4 first, or stop all nodes and then \
-    upgrade them together";
+    0.4 cannot share a cluster with 0.3: upgrade every node to 0.4 first, and run 0.4 on each until \
+    `hamster status --json` shows generation 9 there, or stop all nodes and then upgrade them together";
 
 /// The error of a dial whose peer is connected to another process of this node.
 #[derive(Debug, thiserror::Error)]
