@@ -472,7 +472,7 @@ def test_the_cluster_recovers_from_a_lost_quorum_and_from_its_drives(site):
         until(lambda: "no_quorum" in site.checks(), 120, "the quorum to be lost")
         assert_shown(page, run_section(site, page, "1. Try to bring the voters back"), "health ERROR", "has no quorum")
         printed = run_section(site, page, "2. Choose the survivor", code=2)
-        assert_shown(page, printed, "This makes node-1 the only voter", "nothing was changed")
+        assert_shown(page, printed, "This makes node-1 the only voter", "Choose the survivor", "nothing was changed")
         assert_shown(page, run_section(site, page, "3. Recover that node"), "recovered 1 bucket")
         site["node-1"].wait_ready()
         run_section(site, page, "If the data directory is lost")

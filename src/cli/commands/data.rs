@@ -157,10 +157,10 @@ it; the object data must come from the surviving drives.",
         name: "recover",
         summary: "Restart a cluster after permanent loss of its quorum or metadata",
         description: "\
-Stop all surviving nodes, and run this command on one of them. Without --force, it only explains
-what would be lost, and exits with 2. With --force, it makes that node the only voter. The other
-survivors then rejoin with `hamster join --readmit`. Do not recover while the missing nodes may
-still come back.
+Stop all surviving nodes, and run this command on each of them without --force. It then only
+explains what would be lost and which survivor to choose, and exits with 2. Add --force on the
+chosen node alone, which becomes the only voter. The other survivors then rejoin with `hamster join
+--readmit`. Do not recover while the missing nodes may still come back.
 
 The recovery uses whatever is intact in the data directory and on the drives. With --drive or
 --from, the data directory may be empty. To test a backup, omit --drive.

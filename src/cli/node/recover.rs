@@ -1,7 +1,8 @@
 //! `hamster recover`: restarts the cluster from a surviving node, and confirms such a recovery.
 //!
 //! Each recovery begins a new *timeline* of the Raft log, which forks from the old log at the last entry that the
-//! recovery keeps. Two timelines can contain different writes.
+//! recovery keeps. Two timelines can contain different writes. A [`Position`] is the last log entry of some metadata,
+//! together with the recoveries that the metadata went through.
 
 use std::path::{Path, PathBuf};
 
@@ -19,6 +20,7 @@ use hamster_node::recovery::{
 };
 use hamster_node::text::counted;
 use raft::state::command::CommandKind;
+use raft::state::record::MemberState;
 
 use super::master_keys::KeyFlags;
 use crate::cli::remote::{Connection, ask};
@@ -35,7 +37,7 @@ pub struct Flags {
     /// Go back to the time of the backup, even if the log has later writes
     #[arg(long, requires = "from")]
     discard_log: bool,
-    /// Timeline to keep, if `recover` has found several [default: the longest on the drives]
+    /// ID of the timeline to keep, as `recover` prints it [default: the timeline that ran on the mounted drives]
     #[arg(long, alias = "history", value_name = "ID", conflicts_with_all = ["from", "confirm"])]
     timeline: Option<u64>,
     /// Surviving drive of a node whose data directory is lost; repeatable
@@ -47,10 +49,10 @@ pub struct Flags {
     /// Run the recovery instead of only explaining it
     #[arg(long)]
     force: bool,
-    /// At a running node: accept the result of the recovery, and let the cluster delete shards again
+    /// At a running node: accept the recovery or release a held sweep, so that unreferenced shards are deleted
     #[arg(long, conflicts_with_all = ["from", "drive", "force"])]
     confirm: bool,
-    /// Confirm without asking, even if shards will be deleted or members are still left out
+    /// Confirm without asking, even if shards will be deleted or members are still detached
     #[arg(long, requires = "confirm")]
     yes: bool,
     #[command(flatten)]
@@ -158,7 +160,7 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
         node.node_name, node.cluster_name
     )];
 
-    // Say where the metadata comes from, and how far it reaches.
+    // Say where the metadata comes from, and which writes it has.
     let is_complete = recovery.possible_data_loss(false).is_none()
         && recovery.others().is_empty()
         && !position.is_unconfirmed();
@@ -173,7 +175,7 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
             lines.push(format!(
                 "  It has {}, up to {}.",
                 describe_contents(&recovery.summary),
-                position.shared_end()
+                describe_end(&position)
             ));
             lines.push(
                 "- Every later write is lost. An object that was deleted or moved since is \
@@ -187,23 +189,23 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
             {
                 lines.push(format!(
                     "- WARNING: this node's own metadata is newer, up to {}.",
-                    own_position.shared_end()
+                    describe_end(own_position)
                 ));
                 lines.push(
                     "  To use it, omit --from. Otherwise it is moved to replaced/.".to_owned(),
                 );
             }
         }
-        Source::Backup(file, _, end) => {
+        Source::Backup(file, _, backup_position) => {
             lines.push(format!(
                 "- {} ends at {}, and this node's log continues it.",
                 file.path.display(),
-                end.shared_end()
+                backup_position.end
             ));
             lines.push(
                 "  To go back to the time of the backup instead, add --discard-log.".to_owned(),
             );
-            lines.extend(explain_position(&position));
+            lines.extend(explain_position(recovery, &position));
         }
         Source::Local if is_complete => {
             lines.push(format!(
@@ -211,45 +213,68 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
                 position.end
             ));
         }
-        Source::Local if recovery.others().is_empty() => {
-            lines.push(format!(
-                "- The metadata goes up to {}. Any later write is lost.",
-                position.end
-            ));
-        }
-        Source::Local => lines.extend(explain_position(&position)),
+        Source::Local => lines.extend(explain_position(recovery, &position)),
     }
 
     lines.extend(explain_findings(recovery));
     lines.extend(explain_drives(recovery));
+    lines.extend(explain_other_members(recovery));
 
-    let others: Vec<String> = recovery
-        .others()
-        .into_iter()
-        .map(|member| member.name)
-        .collect();
-    if !others.is_empty() {
-        lines.push(format!(
-            "- These members are left out until they are readmitted: {}.",
-            others.join(", ")
-        ));
+    let loses_nothing = is_complete && matches!(recovery.source, Source::Local);
+    if !loses_nothing {
         lines.push(
-            "  If they form a quorum without this node, there are two clusters. Keep them stopped."
+            "- Any later change to access keys, policies or lifecycle rules is lost too."
                 .to_owned(),
         );
+        lines.push("  Repeat those changes, above all the revocations of access keys.".to_owned());
     }
 
-    // These consequences follow from every recovery.
+    // These two statements apply to every recovery.
     lines.push(
-        "- Keys, policies and lifecycle rules are rolled back too: repeat every later revocation \
-         and change."
-            .to_owned(),
-    );
-    lines.push(
-        "- Start the node with the root credentials that are recorded in the recovered metadata."
+        "- Start the node with the root credentials that the cluster had when this metadata was written."
             .to_owned(),
     );
     lines.push("- No shard is deleted before `hamster recover --confirm`.".to_owned());
+    lines
+}
+
+/// Says what becomes of the other members.
+fn explain_other_members(recovery: &Recovery<'_>) -> Vec<String> {
+    // A recovery removes the members that were joining or leaving. It also drops those that only this node's identity
+    // lists, such as a node that joined after the backup was taken.
+    let stays_member = |name: &String| {
+        recovery.summary.members.iter().any(|member| {
+            let state = member.record.state();
+            member.record.name == *name
+                && !matches!(state, MemberState::Joining | MemberState::Leaving)
+        })
+    };
+    let (detached, dropped): (Vec<String>, Vec<String>) = recovery
+        .others()
+        .into_iter()
+        .map(|member| member.name)
+        .partition(stays_member);
+
+    let mut lines = Vec::new();
+    if !detached.is_empty() {
+        lines.push(format!(
+            "- These members are detached, and take no part in the cluster until they are readmitted: {}.",
+            detached.join(", ")
+        ));
+    }
+    if !dropped.is_empty() {
+        lines.push(format!(
+            "- These nodes cease to be members, because they were joining or leaving, or are not in this \
+             metadata: {}.",
+            dropped.join(", ")
+        ));
+    }
+    if !lines.is_empty() {
+        lines.push(
+            "  Keep the other nodes stopped. If they form a quorum without this node, there are two clusters."
+                .to_owned(),
+        );
+    }
     lines
 }
 
@@ -335,52 +360,70 @@ fn explain_findings(recovery: &Recovery<'_>) -> Vec<String> {
     lines
 }
 
-/// Says how far the node's own metadata reaches, so that the operator can compare the survivors.
-fn explain_position(position: &Position) -> Vec<String> {
+/// Describes where some metadata ends, in words that follow "up to". After an unconfirmed recovery, the text gives the
+/// last entry that the recovery kept, because that is the entry by which survivors are compared first.
+fn describe_end(position: &Position) -> String {
+    let entry = position.shared_end();
+    if position.is_unconfirmed() {
+        format!("{entry}, plus the writes since an unconfirmed recovery from that entry")
+    } else {
+        entry.to_string()
+    }
+}
+
+/// Says where the node's own metadata ends and, if the cluster has other members, which survivor to choose.
+///
+/// The advice is the order of [`Position::is_ahead_of`], with one addition: a survivor that missed a confirmed recovery
+/// is ruled out.
+fn explain_position(recovery: &Recovery<'_>, position: &Position) -> Vec<String> {
+    if recovery.others().is_empty() {
+        return vec![format!(
+            "- The metadata goes up to {}. Any later write is lost.",
+            position.end
+        )];
+    }
+
     let mut lines = vec![
-        format!(
-            "- The metadata is this node's, up to {}.",
-            position.shared_end()
-        ),
-        "  Any later write is lost, so use the survivor with the highest term and, within that term, the highest \
-         entry."
+        format!("- The metadata is this node's, up to {}.", describe_end(position)),
+        "  Any write that only other nodes have is lost, so first run this command without --force on each survivor."
+            .to_owned(),
+        "  Choose the survivor that reports the highest term here and, within that term, the highest entry."
             .to_owned(),
     ];
 
-    // After an earlier recovery, the last entry alone is misleading, so say which entries to compare.
     let Some(fork) = position.fork else {
         return lines;
     };
     let later_forks = position.later_forks();
+
+    // A survivor that stayed on the old timeline can have a higher term. But the confirmation gave up that survivor's
+    // additional writes, and allowed their shards to be deleted.
     if fork.is_confirmed {
+        let last_kept = later_forks.last().unwrap_or(&fork.kept);
         lines.push(format!(
-            "  This node went through a confirmed recovery from {}. A survivor that does not",
-            fork.kept
+            "  Exception: this cluster was last recovered from {last_kept}, and that recovery is final."
         ));
         lines.push(
-            "  report that recovery is on another timeline: compare its last entry with the recovery's entry."
+            "  Do not choose a survivor that reports no recovery or only an earlier one, even if its term is higher."
                 .to_owned(),
         );
-        if later_forks.is_empty() {
-            return lines;
-        }
-    } else {
-        lines.push(
-            "  The metadata also includes the writes made since an unconfirmed recovery from that entry."
-                .to_owned(),
-        );
+        lines.push("  Such a survivor has none of the writes made since that recovery.".to_owned());
+        return lines;
     }
 
+    // All survivors that went through the unconfirmed recovery report the same entry, so list what came after it.
     lines.push(
-        "  If the survivors' entries are equal, compare this list; the first line that differs decides:"
+        "  If several survivors report that same term and entry, compare their lists below, line by line."
             .to_owned(),
     );
-    for recovery_point in later_forks {
-        lines.push(format!(
-            "    {recovery_point}, from which it was recovered again"
-        ));
+    lines.push(
+        "  At the first difference, choose the higher term, and then the higher entry. Any line beats a missing line."
+            .to_owned(),
+    );
+    for kept in later_forks {
+        lines.push(format!("    {kept} (kept by a further recovery)"));
     }
-    lines.push(format!("    {}, its end", position.end));
+    lines.push(format!("    {} (this node's last entry)", position.end));
     lines
 }
 
@@ -397,8 +440,9 @@ fn explain_drives(recovery: &Recovery<'_>) -> Vec<String> {
             "  The node writes to them once it starts, and the confirmation deletes every shard"
                 .to_owned(),
         );
+        lines.push("  on them that this metadata does not refer to.".to_owned());
         lines.push(
-            "  on them that this metadata does not refer to. For a test, use copies on another machine."
+            "  If you are only testing a recovery, use copies of the drives on another machine."
                 .to_owned(),
         );
     }
@@ -409,9 +453,9 @@ fn explain_drives(recovery: &Recovery<'_>) -> Vec<String> {
             "- These drives are left untouched, and count as missing: {}.",
             join_paths(&unclaimed)
         ));
+        lines.push("  `hamster serve` does not use them, even with --drive.".to_owned());
         lines.push(
-            "  `hamster serve` does not use them, even with --drive. Unless this is a test, mount them, and pass \
-             them to this command with --drive."
+            "  Unless you are only testing a backup, mount those that have survived, and give them here with --drive."
                 .to_owned(),
         );
     }
@@ -472,7 +516,7 @@ fn confirm(flags: &Flags, out: Out<'_>) -> Result<()> {
     };
     let confirmed = flags.connection.call::<ConfirmRecovery>(&request)?;
     let result = if confirmed.was_recovering {
-        "the recovery is confirmed: garbage collection resumes"
+        "the recovery is confirmed: the cluster resumes deleting unreferenced shards"
     } else {
         "no recovery is waiting for confirmation"
     };
@@ -484,7 +528,8 @@ fn confirm(flags: &Flags, out: Out<'_>) -> Result<()> {
     print_line(
         out,
         format_args!(
-            "still left out: {}; readmit or remove them",
+            "these members are still detached: {}. Readmit each with `hamster join --readmit`, or remove it with \
+             `hamster remove --node NAME --force`",
             confirmed.detached.join(", ")
         ),
     )
