@@ -92,7 +92,7 @@ impl<T> Clone for Queue<T> {
 /// The state with which core 0 runs calls.
 pub(super) struct Backend {
     pub(super) admin: Admin,
-    /// `None` if the node has no root credential, and so cannot decrypt the secret of any key.
+    /// `None` if the node has no root credentials, and so cannot decrypt the secret of any key.
     verifier: Option<RefCell<Verifier>>,
     has_wrong_credential: Arc<AtomicBool>,
 }
@@ -224,13 +224,13 @@ impl Backend {
         match &self.verifier {
             Some(verifier) if !self.has_wrong_credential.load(Ordering::Relaxed) => Ok(verifier),
             _ => Err(ApiError::unavailable(
-                "this node does not have the cluster's root credential, so it cannot verify keys: \
+                "this node does not have the cluster's root credentials, so it cannot verify access keys: \
                  use a node that serves S3",
             )),
         }
     }
 
-    /// Verifies a credential as the S3 port does. Only the root credential works without a quorum.
+    /// Verifies a credential as the S3 port does. Only the root credentials work without a quorum.
     pub(super) async fn authenticate(
         &self,
         throttled: Option<(&Throttle, Client<'_>)>,
@@ -243,7 +243,7 @@ impl Backend {
             Err(error) if error.not_before().is_some() => Err(ApiError::too_many_attempts()),
             Err(error) if error.status() >= 500 && error.status() != 501 => {
                 Err(ApiError::unavailable(format!(
-                    "cannot verify the key ({}): without a quorum, only the root credential works",
+                    "cannot verify the key ({}): without a quorum, only the root credentials work",
                     error.message()
                 )))
             }

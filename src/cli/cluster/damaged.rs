@@ -78,7 +78,9 @@ fn line(object: &DamagedObject) -> String {
     let id = match (&object.version, &object.upload_id) {
         (Some(version), _) => format!("version {version}"),
         (None, Some(upload)) => format!("upload {upload}"),
-        (None, None) => "in the history only: `hamster history --purge` erases it".to_owned(),
+        (None, None) => {
+            "in the history only: `hamster history BUCKET --purge KEY` erases it".to_owned()
+        }
     };
     let mark = if object.is_shared { "  (shared)" } else { "" };
     format!(

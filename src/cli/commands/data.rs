@@ -69,10 +69,10 @@ BUCKET --changes`. The command exits with 1 if a key was skipped or could not be
         name: "import",
         summary: "Copy buckets from another S3 server, with all their versions",
         description: "\
-Copies and verifies all versions and delete markers, with their times, ETags, tags and locks, and
-copies the settings of the buckets. The source is never changed. Run the command again to resume,
-or to catch up with later changes. It lists everything that it could not copy, and exits with 1 if
-a version or a bucket is missing.
+Copies and verifies all versions and delete markers, with their times, ETags, tags, retention and
+legal holds, and copies the settings of the buckets. The source is never changed. Run the command
+again to resume, or to catch up with later changes. It lists everything that it could not copy, and
+exits with 1 if a version or a bucket is missing.
 
 Set the source's credentials in HAMSTER_SOURCE_ACCESS_KEY_ID and HAMSTER_SOURCE_SECRET_ACCESS_KEY
 (and HAMSTER_SOURCE_SESSION_TOKEN), and an admin key in HAMSTER_ACCESS_KEY_ID and
@@ -146,9 +146,9 @@ change.",
         name: "backup",
         summary: "Write a backup of the metadata while the cluster runs",
         description: "\
-The file contains all buckets, object names, versions, locks, settings and shard locations.
-It contains no object data and no private keys. `hamster recover --from` restores the metadata from
-it; the object data must come from the surviving drives.",
+The file contains all buckets, object names, versions, retention, legal holds, settings and shard
+locations. It contains no object data and no private keys. `hamster recover --from` restores the
+metadata from it; the object data must come from the surviving drives.",
         examples: &["hamster backup /mnt/safe/hamster.backup --data-dir /var/lib/hamster"],
         flags: backup::Flags::augment_args,
         run: |matches, out| backup::run(&flags(matches)?, out),

@@ -176,7 +176,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
 
 /// Rejoins as the member that this node was. Returns its record.
 ///
-/// Unless `--force` is given, the node reports how far its own metadata reaches, so that the cluster can refuse a
+/// Unless `--force` is given, the node reports its metadata's last log entry, so that the cluster can refuse a
 /// readmission that would discard writes. A *timeline* is the Raft log since a recovery or a restore.
 fn readmit(flags: &Flags, token: &str, new_record: NodeRecord, out: Out<'_>) -> Result<NodeRecord> {
     let mut record = readmitted_record(flags, new_record)?;

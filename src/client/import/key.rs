@@ -1,4 +1,5 @@
-//! Brings one key in Hamster up to date: its versions, and their tags and locks.
+//! Brings one key in Hamster up to date: its versions, and their tags and locks. A version's *lock* is its retention
+//! and its legal hold.
 
 use std::sync::atomic::Ordering;
 

@@ -96,7 +96,8 @@ struct Bucket<'a> {
     has_own_versions: AtomicBool,
     /// Set once the loss of encryption was reported.
     has_reported_encryption: AtomicBool,
-    /// See [`Copier::has_opaque_etags`](crate::copier::copy::Copier::has_opaque_etags).
+    /// Whether the last copied version had an ETag that does not match its bytes. See
+    /// [`Copier::has_opaque_etags`](crate::copier::copy::Copier::has_opaque_etags).
     has_opaque_etags: AtomicBool,
 }
 

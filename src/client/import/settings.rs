@@ -402,7 +402,7 @@ fn unfit_target(failure: Option<Failure>) -> Failure {
     match failure {
         Some(failure) if failure.is_transient() || failure.status().is_none() => failure,
         Some(failure) if failure.status() == Some(403) => Failure::Invalid(format!(
-            "Hamster needs the root credential, or an admin key without a policy: {failure}"
+            "Hamster needs the root credentials, or an admin key without a policy: {failure}"
         )),
         _ => Failure::Invalid(
             "--to must be a Hamster cluster whose nodes all support `hamster import`".to_owned(),

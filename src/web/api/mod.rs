@@ -50,7 +50,7 @@ async fn run(app: Arc<App>, row: &'static Row, request: Request) -> ApiResult<Re
     let Some(level) = caller.level else {
         api::log_denial(&actor, row.name, row.level);
         return Err(ApiError::denied(format!(
-            "{} needs the level {}, but this key has none: use the root credential, or an admin \
+            "{} needs the level {}, but this key has none: use the root credentials, or an admin \
              key (full or read-only) that is not temporary and has no policy",
             row.name, row.level
         )));

@@ -18,7 +18,7 @@ use crate::web::session::{SESSION, SIGN_IN, SIGN_OUT, SessionReport, SignIn, sso
 const DESCRIPTION: &str = "\
     Administers a Hamster cluster through any of its nodes. Each operation states the level that \
      it needs in `x-level`, and in `x-higher-levels` the levels that some of its requests need. \
-     The root credential, and an admin key without a policy, have the levels observe and operate. \
+     The root credentials, and an admin key without a policy, have the levels observe and operate. \
      A read-only admin key has only observe. No caller of this API has the level local. Sign \
      requests by AWS Signature Version 4 for the service `hamster` and any region, as `curl \
      --aws-sigv4 aws:amz:any:hamster --user ID:SECRET` does. A field that a request omits is \

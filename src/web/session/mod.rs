@@ -79,7 +79,7 @@ pub(super) struct Sessions(Vec<Session>);
 struct Session {
     token: TokenHash,
     login: Login,
-    /// See [`Caller::account`].
+    /// The name under which the session is limited. See [`Caller::account`].
     account: String,
     began: Instant,
     tickets: Vec<Ticket>,

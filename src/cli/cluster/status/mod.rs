@@ -42,7 +42,7 @@ pub struct Flags {
     /// Also show the load of each core of the named node, or of all nodes if no name is given
     #[arg(long, value_name = "NODE", num_args = 0..=1, default_missing_value = ALL_NODES)]
     cores: Option<String>,
-    /// Also show the current traffic of the N busiest buckets and keys; N is 10 if omitted
+    /// Also show the current traffic of the N busiest buckets and access keys; N is 10 if omitted
     #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "10")]
     busiest: Option<u32>,
 }
@@ -52,7 +52,7 @@ pub struct Flags {
 struct Report {
     #[serde(flatten)]
     status: Status,
-    /// The busiest buckets and keys, with `--busiest`.
+    /// The busiest buckets and access keys, with `--busiest`.
     #[serde(skip_serializing_if = "Option::is_none")]
     traffic: Option<api::TrafficReport>,
 }

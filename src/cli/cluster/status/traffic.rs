@@ -1,4 +1,4 @@
-//! Formats the busiest buckets and keys for `status --busiest`.
+//! Formats the busiest buckets and access keys for `status --busiest`.
 
 use hamster_node::admin::api::{TrafficRates, TrafficReport};
 use hamster_node::health::Severity;

@@ -71,8 +71,8 @@ pub struct Flags {
     )]
     jobs: u16,
     /// Make the buckets match the source: delete the versions and settings that the source does not have, and weaken
-    /// locks to match it. This includes what clients have written to Hamster. If only Hamster has a public policy or
-    /// expiry rules, remove them by hand first
+    /// retention and legal holds to match it. This includes what clients have written to Hamster. If only Hamster has a
+    /// public policy or expiry rules, remove them by hand first
     #[arg(long)]
     delete: bool,
     /// Copy the objects of each BUCKET, but not its settings, into a bucket that is already in use;
@@ -82,8 +82,8 @@ pub struct Flags {
     /// Do not ask for confirmation of --delete
     #[arg(long, requires = "delete")]
     yes: bool,
-    /// Compare only the listings. This misses changed locks, and also changed tags unless the source is MinIO or
-    /// Hamster
+    /// Compare only the listings. This misses changed retention and legal holds, and also changed tags unless the
+    /// source is MinIO or Hamster
     #[arg(long)]
     quick: bool,
     /// Change nothing, and report what would be copied, updated and deleted

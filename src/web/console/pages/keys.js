@@ -228,7 +228,7 @@ export function keysPage() {
     if (keys.length === 0)
       return empty(
         "No access keys yet",
-        "Give each application a key of its own, instead of the root credential.",
+        "Give each application a key of its own, instead of the root credentials.",
       );
 
     const buckets = await bucketRights(keys.flatMap((key) => [...key.read, ...key.write]).map(bucketOf));

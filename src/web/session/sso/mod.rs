@@ -75,9 +75,9 @@ pub(crate) struct Sso {
 /// On whose behalf the provider is called. The default is this node itself.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Client {
-    /// See [`network`].
+    /// The client's address, as limits count it. See [`network`].
     network: u64,
-    /// See [`fingerprint`].
+    /// A hash that distinguishes the clients at one address. See [`fingerprint`].
     fingerprint: u64,
 }
 

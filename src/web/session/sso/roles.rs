@@ -61,7 +61,7 @@ pub(super) async fn assume(
     let metadata = &backend.admin.metadata;
     metadata.read_barrier().await.map_err(|error| {
         ApiError::unavailable(format!(
-            "cannot look up your roles ({error}): without a quorum, only the root credential works"
+            "cannot look up your roles ({error}): without a quorum, only the root credentials work"
         ))
     })?;
 
