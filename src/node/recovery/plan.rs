@@ -421,9 +421,14 @@ impl<'a> Recovery<'a> {
                 .iter()
                 .map(|member| member.record.name.as_str())
                 .collect();
+            let problem = match (&id, name) {
+                (Some(_), _) => "the recovered metadata does not list this node",
+                (None, Some(_)) => "the recovered metadata has no member with that name",
+                (None, None) => "cannot tell which member this node is",
+            };
             return Err(Error::refused(format!(
-                "this node is not in the backup (members: {}): identify one of these members with \
-                 its --data-dir, one of its drives (--drive) or its name (--node)",
+                "{problem} (members: {}): identify one of these members with its --data-dir or one of its drives \
+                 (--drive). With --from, you can give its name instead (--node)",
                 names.join(", ")
             )));
         };

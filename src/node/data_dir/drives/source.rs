@@ -88,7 +88,9 @@ pub trait DriveSource: Send + Sync {
 
     /// Durably returns a retired drive to use. Returns the records of all drives.
     fn reinstate(&self, _number: u16) -> Result<Vec<DriveRecord>> {
-        Err(Error::refused("this node cannot add drives"))
+        Err(Error::refused(
+            "this node cannot return a retired drive to use",
+        ))
     }
 
     /// Unlocks the directory of a drive that is closed.
