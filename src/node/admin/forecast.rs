@@ -251,7 +251,7 @@ impl fmt::Display for Remedy {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str(match self {
             Remedy::Readmission => {
-                "first readmit or remove the nodes that the recovery left out: repair is paused until then"
+                "first readmit or remove the detached nodes: repair is paused until then"
             }
             Remedy::WorkingLink => "fix the failing link first",
             Remedy::NewDrive(advice) => advice.as_str(),

@@ -147,7 +147,7 @@ impl Deletion {
 
         if !self.detached.is_empty() {
             lines.push(format!(
-                "first readmit or remove {}: a node that is left out may know of later writes, \
+                "first readmit or remove {}: a detached node may know of later writes, \
                  whose shards the confirmation deletes",
                 self.detached.join(", ")
             ));

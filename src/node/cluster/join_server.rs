@@ -153,7 +153,7 @@ pub(super) async fn admit(request: &[u8], server: &Server<impl Handler>) -> RpcR
     // A recovery may have lost the records of which tokens were used and which issuers were removed.
     if token.timeline != server.record.timeline {
         return Err(ErrorCode::Denied
-            .with("the token is older than `hamster recover`: make another at a running member"));
+            .with("the token was created before the cluster was recovered: make another at a running member"));
     }
     check_time(unix_ms(), call.unix_ms, token.expires_unix_ms)
         .map_err(|why| ErrorCode::Denied.with(why))?;
@@ -229,7 +229,8 @@ fn check_time(now: u64, node_time: u64, expires: u64) -> Result<(), String> {
 
     if expires - now > Token::TTL_MAX.as_millis() as u64 + CLOCK_SKEW_MS_MAX {
         return Err(
-            "the token was made while a clock was ahead: make another with `hamster token`"
+            "the token's expiry is too far in the future: check the clock of the node that issued it, and make \
+             another with `hamster token`"
                 .to_owned(),
         );
     }
@@ -300,7 +301,7 @@ mod tests {
             now - 3 * HOUR,
             "your clock is 2h ahead of the cluster's",
         );
-        refused(now, now + 800 * HOUR, "while a clock was ahead");
+        refused(now, now + 800 * HOUR, "too far in the future");
         refused(
             0,
             now + HOUR,

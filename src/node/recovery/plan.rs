@@ -284,8 +284,9 @@ impl<'a> Recovery<'a> {
             recovery.identify(&backup.clone(), options.node)?;
         } else if !recovery.node.is_valid() {
             let description = recovery.findings.description.clone();
-            let description =
-                description.ok_or_else(|| recovery.needs_backup("it has no identity"))?;
+            let description = description.ok_or_else(|| {
+                recovery.needs_backup("its identity/ directory is missing or damaged")
+            })?;
             recovery.identify(&description, None)?;
         }
 
@@ -398,8 +399,8 @@ impl<'a> Recovery<'a> {
     fn needs_backup(&self, cause: &str) -> Error {
         Error::refused(format!(
             "cannot recover from {}, because {cause}. If the cluster still has a quorum, run \
-             `hamster join --readmit`. Otherwise mount all of the node's drives and give each with \
-             --drive, or recover on another member, or give a backup with --from",
+             `hamster join --readmit`. Otherwise, first mount all of the node's drives, and give each with \
+             --drive. If that fails too, recover on another member. As a last resort, give a backup with --from",
             self.data.path().display()
         ))
     }

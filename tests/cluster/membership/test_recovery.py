@@ -125,7 +125,7 @@ def test_can_stop_and_drain_say_that_a_recovery_has_paused_repair(lab):
     for node in others[:2]:
         node.readmit(first, "--force")
     until(
-        lambda: "first readmit or remove the nodes" in first.run_command("can-stop")[1],
+        lambda: "first readmit or remove the detached nodes" in first.run_command("can-stop")[1],
         what="can-stop to name the left-out nodes",
     )
     assert "no shard moves until" in first.does("drain", "--node", others[0].name, "--no-wait", "--yes")
@@ -145,7 +145,7 @@ def test_a_recovery_from_an_old_backup_can_be_taken_back_until_it_is_confirmed(l
     for node in (first, second):
         node.kill()
     assert "own metadata is newer" in recover(first, "--from", file, "--discard-log")
-    assert "older than `hamster recover`" in second.refuses("join", "--readmit", "--force", "--token", old_token)
+    assert "before the cluster was recovered" in second.refuses("join", "--readmit", "--force", "--token", old_token)
     token = first.cli("token", "--data-dir", first.data_dir).split()[-1]
     said = second.refuses("join", "--readmit", "--token", token)
     assert "would lose writes" in said and "discards all of the cluster's writes" in said, said

@@ -96,8 +96,9 @@ async fn commit(admin: &Admin, change: ChangeTarget) -> RpcResult<()> {
         }
         Outcome::TargetRefused(TargetRefusal::InUse) => format!(
             "rules use the target {name}: `hamster target show {name}` lists them. Remove them \
-             from their buckets. A removed rule disappears a few seconds after its notifications \
-             have been delivered or discarded, and any changes that it missed have been acknowledged"
+             from their buckets. If a removed rule is still listed after a few seconds, wait until its \
+             notifications are delivered, or run `hamster target discard {name}`. If the rule has missed changes, \
+             also run `hamster target acknowledge {name}`"
         ),
         Outcome::TargetRefused(TargetRefusal::TooManyTargets) => {
             format!("the cluster has {TARGETS_MAX} targets, which is the limit: remove one")
@@ -223,7 +224,8 @@ async fn save(
     // target new secrets.
     if unlocked.is_none() && revision.is_some() {
         tracing::warn!(
-            "cannot decrypt the secrets of the target {}, so its update keeps none of them",
+            "cannot decrypt the old secrets of the target {}, so this update discards them: give all of its secrets \
+             with `hamster target update`",
             record.name
         );
     }

@@ -374,7 +374,7 @@ async fn propose_undrain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
     // undone.
     if member.record.is_detached && member.record.state() != MemberState::Leaving {
         return Err(ErrorCode::FailedPrecondition.with(format!(
-            "{} was left out by a recovery: to use it again, run `hamster join --readmit` on it",
+            "{} was detached by a recovery: to use it again, run `hamster join --readmit` on it",
             member.record.name
         )));
     }
@@ -393,9 +393,9 @@ async fn propose_undrain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
         .iter()
         .any(|drive| command.concerns(drive.id) && drive.role == Role::Draining);
     if member.record.is_detached && command.drive.is_none() {
-        report.facts.push(
-            "it is still left out by the recovery: run `hamster join --readmit` on it".to_owned(),
-        );
+        report
+            .facts
+            .push("it is still detached: run `hamster join --readmit` on it".to_owned());
     } else if is_still_draining {
         report.facts.push(match command.drive {
             Some(_) => "its node is still draining: undrain the node too".to_owned(),

@@ -37,9 +37,7 @@ fn step_before_repair(status: &Status) -> Option<&'static str> {
     if !status.data.is_current {
         Some("first restore the quorum: nothing is repaired without it")
     } else if status.awaits_readmission() {
-        Some(
-            "first readmit or remove the nodes that the recovery left out: repair is paused until then",
-        )
+        Some("first readmit or remove the detached nodes: repair is paused until then")
     } else {
         None
     }
@@ -161,8 +159,7 @@ pub fn why_stuck(status: &Status) -> RepairObstacle {
 
     if status.counted_members().any(|member| member.detached) {
         RepairObstacle {
-            cause: "nodes that the recovery left out hold the shards, or are needed to store them"
-                .to_owned(),
+            cause: "detached nodes hold the shards, or are needed to store them".to_owned(),
             next_step: "readmit or remove those nodes",
             reported_by: &[CheckKind::NodeDetached],
         }

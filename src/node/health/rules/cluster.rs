@@ -58,7 +58,7 @@ pub(super) fn check_recovery(found: &mut Observations, status: &Status) {
     if status.awaits_readmission() {
         found.add(
             CheckKind::RecoveryUnconfirmed,
-            "the cluster was recovered: repair and garbage collection are off",
+            "the cluster was recovered: repair and the deletion of orphans are paused",
             "run `hamster join --readmit` on each node that has survived, and `hamster remove \
              --node NODE --force` for each that is lost. Then check `hamster damaged`, and run \
              `hamster recover --confirm`",
@@ -66,7 +66,7 @@ pub(super) fn check_recovery(found: &mut Observations, status: &Status) {
     } else {
         found.add(
             CheckKind::RecoveryUnconfirmed,
-            "the cluster was recovered: garbage collection is off",
+            "the cluster was recovered: the deletion of orphans is paused",
             "check `hamster damaged`, then run `hamster recover --confirm`",
         );
     }

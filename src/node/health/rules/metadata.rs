@@ -17,9 +17,10 @@ pub(super) fn check(
         found.add(
             CheckKind::MetadataInconsistent,
             format!(
-                "the metadata of {name} has failed its check: {why}. The node refuses S3 requests"
+                "the metadata of {name} has failed its consistency check: {why}. The node rejects S3 requests"
             ),
-            "start all members, and run `hamster scrub`; if this lasts, see `hamster help recover`",
+            "start all members, and run `hamster scrub`, which repeats the check. If the check fails again, see \
+             `hamster help recover`",
         );
     }
 
@@ -36,7 +37,9 @@ pub(super) fn check(
             Some(key) if !master_keys.contains(key) => {
                 "restart that node with the cluster's master key, which encrypts the copies"
             }
-            _ => "wait; if this lasts, make sure that enough of its drives work and have room",
+            _ => {
+                "make sure that enough of its drives work and have room; the node then writes the copies by itself"
+            }
         };
         found.add(
             CheckKind::MetadataCopies,

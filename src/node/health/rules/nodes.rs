@@ -35,7 +35,7 @@ pub(super) fn check_state(found: &mut Observations, status: &Status, member: &Me
         ),
         _ if member.detached => found.add(
             CheckKind::NodeDetached,
-            format!("{name} was left out by `hamster recover`, and its shards are not used"),
+            format!("{name} was detached by `hamster recover`, and its shards are not used"),
             "if it has survived, run `hamster join --readmit` on it; otherwise run \
              `hamster remove --node NODE --force`",
         ),

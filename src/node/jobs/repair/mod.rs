@@ -394,7 +394,7 @@ fn has_step(steps: &[Rc<PlannedStep>], group: &Group) -> bool {
 
 /// The message that commands which would move shards print while [`awaits_readmission`] holds.
 pub const PAUSED_BY_RECOVERY: &str =
-    "no shard moves until the nodes that the recovery left out are readmitted or removed";
+    "no shard moves until the detached nodes are readmitted or removed";
 
 /// Whether repair is paused, because an unconfirmed recovery waits for a member to be readmitted or removed.
 pub fn awaits_readmission(metadata: &Metadata) -> bool {
