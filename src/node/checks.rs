@@ -314,7 +314,7 @@ pub fn claim_port(flag: &str, address: SocketAddr) -> Result<Option<UnixListener
 }
 
 /// Checks that a new node has room for its first files, in addition to the reserved free space.
-pub fn first_space(data_dir: &Path) -> Result<()> {
+pub fn space_for_new_node(data_dir: &Path) -> Result<()> {
     let space = Space::of(data_dir).map_err(|error| files::cannot("measure", data_dir, &error))?;
     let needed = space.reserve_bytes + FIRST_FILES_BYTES;
     if space.free_bytes >= needed {

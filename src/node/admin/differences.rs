@@ -18,7 +18,7 @@ pub struct Differences {
 
 impl Differences {
     /// Adds a field with its values, if they differ.
-    pub(super) fn show<T: PartialEq + Display>(
+    pub(super) fn add<T: PartialEq + Display>(
         &mut self,
         field: &str,
         old: Option<T>,
@@ -28,7 +28,7 @@ impl Differences {
     }
 
     /// Adds a field without its values, if they differ.
-    pub(super) fn name<T: PartialEq>(&mut self, field: &str, old: &T, new: &T) {
+    pub(super) fn add_without_values<T: PartialEq>(&mut self, field: &str, old: &T, new: &T) {
         if old != new {
             self.fields.push(format!("new {field}"));
         }

@@ -157,7 +157,7 @@ async fn confirmation_question(
     drives: &[DriveRecord],
 ) -> RpcResult<Option<String>> {
     let FileSystem {
-        sharer,
+        shares_disk_with,
         space,
         holds_a_drive,
         class,
@@ -175,10 +175,10 @@ async fn confirmation_question(
         replaces.is_none() && matches!(drives, [only] if only.number == 0 && !only.is_retired);
     let leaving_drive = if leaves_data_dir { Some(0) } else { replaces };
 
-    let mut facts = match sharer {
-        Some(sharer) => {
+    let mut facts = match shares_disk_with {
+        Some(other) => {
             format!(
-                "{path} is on the disk of {sharer}, so its own disk may not be mounted. One \
+                "{path} is on the disk of {other}, so its own disk may not be mounted. One \
                  disk failure would destroy both. "
             )
         }

@@ -30,7 +30,7 @@ use crate::limits::CHANGE_LOG_LIMIT_MIN;
 use crate::text::quoted;
 
 /// The shortest out delay and scrub interval.
-const SHORTEST_TIME: Duration = Duration::from_secs(1);
+const DURATION_MIN: Duration = Duration::from_secs(1);
 
 /// The request of [`super::api::Tune`]. An absent field leaves its setting unchanged, and 0 restores the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -218,7 +218,7 @@ impl Admin {
 }
 
 pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Settings> {
-    check(&request)?;
+    validate_tune(&request)?;
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
 
@@ -410,16 +410,16 @@ fn check_drive_classes(admin: &Admin) -> RpcResult<()> {
     }
 }
 
-fn check(request: &TuneRequest) -> RpcResult<()> {
+fn validate_tune(request: &TuneRequest) -> RpcResult<()> {
     for (flag, time_ms) in [
         ("out-delay", request.out_delay_ms),
         ("scrub-interval", request.scrub_interval_ms),
         ("backup-interval", request.backup_interval_ms),
     ] {
-        if time_ms.is_some_and(|ms| ms > 0 && Duration::from_millis(ms) < SHORTEST_TIME) {
+        if time_ms.is_some_and(|ms| ms > 0 && Duration::from_millis(ms) < DURATION_MIN) {
             return Err(ErrorCode::InvalidRequest.with(format!(
                 "--{flag} must be at least {}s",
-                SHORTEST_TIME.as_secs()
+                DURATION_MIN.as_secs()
             )));
         }
     }
@@ -599,7 +599,7 @@ mod tests {
                 ..TuneRequest::default()
             };
             change(&mut request);
-            check(&request).is_ok()
+            validate_tune(&request).is_ok()
         };
         assert!(
             allows(|it| it.out_delay_ms = Some(0)) && allows(|it| it.out_delay_ms = Some(1000))

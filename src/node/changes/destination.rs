@@ -44,7 +44,7 @@ impl Target {
     }
 
     /// Decrypts a target's secrets with any of the node's root credentials. Returns `None` if none of them works.
-    pub(crate) fn unlock(record: TargetRecord, roots: &CredentialTable) -> Option<Target> {
+    pub(crate) fn decrypt(record: TargetRecord, roots: &CredentialTable) -> Option<Target> {
         let secrets = TargetSecrets::decrypt(roots.root_keys(), &record)?;
         Some(Target { record, secrets })
     }

@@ -79,7 +79,7 @@ impl Outlets {
             .credentials
             .as_ref()
             .map(|credentials| credentials.snapshot().table);
-        let target = Target::unlock(target, &roots.unwrap_or_default());
+        let target = Target::decrypt(target, &roots.unwrap_or_default());
         let site = self
             .connector
             .site(target.ok_or("the target's secrets cannot be decrypted: see `hamster status`")?);
@@ -184,7 +184,7 @@ impl Consumers {
         let mut targets = BTreeMap::new();
         for record in records.into_iter().filter(|record| record.consumers > 0) {
             // The job `target-secrets` reports a target whose secrets cannot be decrypted.
-            let Some(target) = Target::unlock(record, &roots) else {
+            let Some(target) = Target::decrypt(record, &roots) else {
                 continue;
             };
 

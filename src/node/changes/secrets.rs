@@ -36,7 +36,7 @@ impl TargetSecretsUpdater {
     /// of this node's credentials can decrypt.
     async fn update(&self, targets: Vec<TargetRecord>) -> raft::Result<Vec<String>> {
         let mut unusable = Vec::new();
-        let Some(writer) = self.roots.agreed().await? else {
+        let Some(writer) = self.roots.writer_for_agreed_root().await? else {
             return Ok(unusable);
         };
 
@@ -50,7 +50,7 @@ impl TargetSecretsUpdater {
             let Some(Target {
                 mut record,
                 secrets,
-            }) = Target::unlock(record, &self.roots.table())
+            }) = Target::decrypt(record, &self.roots.table())
             else {
                 unusable.push(name);
                 continue;

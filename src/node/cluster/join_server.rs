@@ -162,7 +162,7 @@ pub(super) async fn admit(request: &[u8], server: &Server<impl Handler>) -> RpcR
         ErrorCode::InvalidRequest.with("the certificate signing request is not valid")
     })?;
     let candidate =
-        candidate(call, &key, token).map_err(|why| ErrorCode::InvalidRequest.with(why))?;
+        validate_candidate(call, &key, token).map_err(|why| ErrorCode::InvalidRequest.with(why))?;
 
     let node = candidate.node;
     let admission = timeout(ADMISSION_TIMEOUT, server.handler.admit(candidate)).await;
@@ -242,7 +242,7 @@ fn whole_seconds(ms: u64) -> SignedDuration {
     SignedDuration::from_secs((ms / 1000) as i64)
 }
 
-fn candidate(call: Join, key: &PublicKey, token: Token) -> Result<Candidate, String> {
+fn validate_candidate(call: Join, key: &PublicKey, token: Token) -> Result<Candidate, String> {
     let node = call
         .node
         .filter(NodeRecord::is_valid)

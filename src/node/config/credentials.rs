@@ -162,7 +162,7 @@ pub fn quickstart(data_dir: &Path) -> Result<Credentials> {
         credentials.secret_access_key.as_str()
     ));
 
-    files::replace_secret(&path, text.as_bytes())?;
+    files::replace_atomically(&path, text.as_bytes())?;
     Ok(credentials)
 }
 

@@ -33,8 +33,8 @@ pub fn read<M: prost::Message + Default>(
 /// Durably replaces a record and its copy.
 pub fn write<M: prost::Message>(kind: RecordType, path: &Path, message: &M) -> Result<()> {
     let bytes = record::encode(kind, message);
-    files::replace_secret(path, &bytes)?;
-    files::replace_secret(&copy_of(path), &bytes)
+    files::replace_atomically(path, &bytes)?;
+    files::replace_atomically(&copy_of(path), &bytes)
 }
 
 /// Rewrites each of the two files that does not hold `message`. A failure is only logged, because the other file is
@@ -54,7 +54,7 @@ pub fn repair<M: prost::Message + Default + PartialEq>(kind: RecordType, path: &
             }
         }
 
-        if let Err(error) = files::replace_secret(file, &record::encode(kind, message)) {
+        if let Err(error) = files::replace_atomically(file, &record::encode(kind, message)) {
             tracing::warn!("{error}");
         }
     }

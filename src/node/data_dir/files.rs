@@ -135,7 +135,7 @@ fn write_new_secret(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
 }
 
 /// Replaces a file atomically: after a crash it holds the old bytes or the new ones.
-pub fn replace_secret(path: &Path, bytes: &[u8]) -> Result<()> {
+pub fn replace_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
     let mut temp = path.as_os_str().to_owned();
     temp.push(".new");
     let temp = Path::new(&temp);
@@ -224,10 +224,10 @@ mod tests {
     fn a_replaced_file_is_secret_and_holds_the_new_bytes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("f");
-        replace_secret(&path, b"one").unwrap();
+        replace_atomically(&path, b"one").unwrap();
         // A temporary file left by an interrupted replacement does not stop the next one.
         fs::write(dir.path().join("f.new"), b"torn").unwrap();
-        replace_secret(&path, b"two").unwrap();
+        replace_atomically(&path, b"two").unwrap();
         assert_eq!(read(&path, Secrecy::Secret).unwrap(), b"two");
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
     }

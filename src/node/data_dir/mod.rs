@@ -201,7 +201,7 @@ impl DataDir {
     pub fn write_addresses(&self, addresses: &Addresses) -> Result<()> {
         let text = serde_json::to_vec_pretty(addresses)
             .map_err(|error| Error::failed(format!("cannot encode the addresses: {error}")))?;
-        files::replace_secret(&self.path.join("addresses"), &text)
+        files::replace_atomically(&self.path.join("addresses"), &text)
     }
 }
 
@@ -258,7 +258,7 @@ pub fn record_generation(data_dir: &Path, generation: u32) -> Result<()> {
     if recorded_generation(data_dir)? >= generation {
         return Ok(());
     }
-    files::replace_secret(
+    files::replace_atomically(
         &data_dir.join(GENERATION_FILE),
         &record::encode(GENERATION_RECORD, &generation),
     )

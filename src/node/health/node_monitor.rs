@@ -75,7 +75,7 @@ pub struct NodeMonitor {
     members: Arc<Vec<Member>>,
     /// The cluster's credential and region, which change only with the members.
     signing: Option<SigningRecord>,
-    locked_keys: LockedKeys,
+    undecryptable_keys: UndecryptableKeys,
     logged: Logged,
     started: Instant,
     full_log: Option<FullLog>,
@@ -83,7 +83,7 @@ pub struct NodeMonitor {
 
 /// The access keys that should work, but whose secrets this node cannot decrypt.
 #[derive(Default)]
-struct LockedKeys {
+struct UndecryptableKeys {
     /// The version of the set of access keys when it was last examined.
     version: u64,
     /// The name of one such key.
@@ -124,7 +124,7 @@ impl NodeMonitor {
             peer_pool,
             members: Arc::default(),
             signing: None,
-            locked_keys: LockedKeys::default(),
+            undecryptable_keys: UndecryptableKeys::default(),
             logged: Logged::default(),
             started: now(),
             full_log: None,
@@ -142,7 +142,7 @@ impl NodeMonitor {
     /// Finds the node's problems once, logs what has changed, and publishes the result.
     pub async fn check(&mut self) {
         self.refresh_members().await;
-        self.refresh_locked_keys().await;
+        self.refresh_undecryptable_keys().await;
         self.setup
             .has_wrong_credential
             .store(self.has_wrong_credential(), Ordering::Relaxed);
@@ -150,7 +150,7 @@ impl NodeMonitor {
         self.peer_pool.evict_guests();
         let stats = self.node.stats();
         self.peer_pool.cluster.check_metadata_space(&stats.voters);
-        self.watch_log(&stats);
+        self.free_reserve_for_full_log(&stats);
 
         let problems = Problems {
             needs: self.needs(&stats),
@@ -169,7 +169,7 @@ impl NodeMonitor {
     }
 
     /// Frees a part of the data directory's reserve file after every [`PURGE_WAIT`] for which the Raft log stays full.
-    fn watch_log(&mut self, stats: &Stats) {
+    fn free_reserve_for_full_log(&mut self, stats: &Stats) {
         if !stats.is_log_full {
             self.full_log = None;
             return;
@@ -208,23 +208,23 @@ impl NodeMonitor {
     }
 
     /// Looks for an access key in use whose secret cannot be decrypted. Does nothing unless a key has changed.
-    async fn refresh_locked_keys(&mut self) {
+    async fn refresh_undecryptable_keys(&mut self) {
         let version = self.metadata.keys().version();
-        if !self.setup.serves_s3 || version == self.locked_keys.version {
+        if !self.setup.serves_s3 || version == self.undecryptable_keys.version {
             return;
         }
 
         let mut example = None;
         for key in self.metadata.keys().all() {
             let is_in_use = !key.is_disabled && key.expires_ms.is_none_or(|ms| ms > unix_ms());
-            let is_locked = |pair| self.setup.root_keys.decrypt_pair(pair).is_none();
-            if is_in_use && key.current_pairs().any(is_locked) {
+            let is_undecryptable = |pair| self.setup.root_keys.decrypt_pair(pair).is_none();
+            if is_in_use && key.current_pairs().any(is_undecryptable) {
                 example = Some(key.name.clone());
                 break;
             }
             yield_if_needed().await;
         }
-        self.locked_keys = LockedKeys { version, example };
+        self.undecryptable_keys = UndecryptableKeys { version, example };
     }
 
     fn has_just_started(&self) -> bool {
@@ -253,7 +253,7 @@ impl NodeMonitor {
 
         if self.has_wrong_credential() {
             needs.push(Need::RootCredential);
-        } else if let Some(name) = &self.locked_keys.example {
+        } else if let Some(name) = &self.undecryptable_keys.example {
             needs.push(Need::PreviousRootCredential(name.clone()));
         }
         if let Some(signing) = &self.signing
@@ -321,7 +321,7 @@ impl NodeMonitor {
             drives.index_limit_bytes(),
         ));
 
-        for flag in self.setup.drive_source.notes().skipped {
+        for flag in self.setup.drive_source.notes().ignored_flags {
             warnings.push(Warning::IgnoredDriveFlag(flag.to_string()));
         }
         let skipped_changes = self.setup.skipped_changes.get().copied();

@@ -114,7 +114,7 @@ impl<'a> Applicant<'a> {
             (NODE_CERTIFICATE, identity.node_certificate.as_bytes()),
             (NODE, &record::encode(NODE_RECORD, &identity.record)),
         ] {
-            files::replace_secret(&joining.join(name), bytes)?;
+            files::replace_atomically(&joining.join(name), bytes)?;
         }
         rename(self.data, &joining, &identity_dir(self.data.path()))?;
         Ok(identity.record)

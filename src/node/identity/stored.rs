@@ -77,7 +77,7 @@ pub fn save(data_dir: &Path, identity: &Identity) -> Result<()> {
     let contents = Contents::of(identity);
 
     // Store all new contents in one file first. While that file exists, `load` prefers it to the individual files.
-    files::replace_secret(
+    files::replace_atomically(
         &directory.join(UPDATE),
         &Zeroizing::new(record::encode(UPDATE_RECORD, &contents)),
     )?;
@@ -89,7 +89,7 @@ pub fn save(data_dir: &Path, identity: &Identity) -> Result<()> {
         } else if !files::read(&path, Secrecy::Secret)
             .is_ok_and(|old| *Zeroizing::new(old) == bytes)
         {
-            files::replace_secret(&path, bytes)?;
+            files::replace_atomically(&path, bytes)?;
         }
     }
 

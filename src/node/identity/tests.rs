@@ -331,7 +331,7 @@ fn a_joining_node_keeps_its_id_and_key_across_crashes() {
             (&first.node, &certificate),
             "{name}"
         );
-        files::replace_secret(&joining.join(name), bytes).unwrap();
+        files::replace_atomically(&joining.join(name), bytes).unwrap();
     }
     let (applicant, certificate) = admitted(&data, &member);
     applicant

@@ -53,7 +53,7 @@ impl Roots {
 
     /// Returns the writer that encrypts secrets for the *agreed* root credential, which is the credential that all
     /// members have. Returns `None` if this node does not have that credential.
-    pub async fn agreed(&self) -> raft::Result<Option<SecretWriter>> {
+    pub async fn writer_for_agreed_root(&self) -> raft::Result<Option<SecretWriter>> {
         let signing = self.group.signing().await?;
         let table = self.table();
         let root = match &signing {
@@ -81,9 +81,9 @@ async fn replace(metadata: &Metadata, old: &KeyRecord, new: KeyRecord) -> raft::
     Ok(())
 }
 
-/// Keeps every secret encrypted for the [agreed](Roots::agreed) root credential. Also converts the *legacy* values,
-/// which versions 0.3 and 0.4 derived from the root secret without key stretching. Afterwards the job commits a command
-/// that erases the earlier ciphertexts from the drives. It runs on core 0.
+/// Keeps every secret encrypted for the [agreed](Roots::writer_for_agreed_root) root credential. Also converts the
+/// *legacy* values, which versions 0.3 and 0.4 derived from the root secret without key stretching. Afterwards the job
+/// commits a command that erases the earlier ciphertexts from the drives. It runs on core 0.
 pub struct KeySecrets {
     metadata: Metadata,
     roots: Roots,
@@ -237,7 +237,7 @@ impl Job for KeySecrets {
         let must_erase = self.needs_erasure || self.metadata.settings().is_converting_secrets;
         let mut writer = None;
         if must_erase || self.needs_confirmation || !self.metadata.keys().all().is_empty() {
-            writer = self.roots.agreed().await?;
+            writer = self.roots.writer_for_agreed_root().await?;
         }
         let Some(writer) = writer else {
             self.idle_at = Some((version, members));

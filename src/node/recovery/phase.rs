@@ -98,7 +98,7 @@ impl Phase {
                 Phase::Restoring => AUTOMATIC,
                 _ => b"",
             };
-            files::replace_secret(&path, contents)?;
+            files::replace_atomically(&path, contents)?;
             if self == Phase::Founding {
                 write_own_identity(&path).map_err(|error| files::cannot("write", &path, &error))?;
             }

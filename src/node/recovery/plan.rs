@@ -93,7 +93,7 @@ pub struct Summary {
 
 impl Summary {
     pub(super) fn of(rows: &impl Reader) -> Result<Summary> {
-        Summary::read(rows).map_err(failed)
+        Summary::read(rows).map_err(refused_by_store)
     }
 
     fn read(rows: &impl Reader) -> raft::Result<Summary> {
@@ -139,7 +139,7 @@ pub struct Recovery<'a> {
     /// Where the entries of the new store end.
     tip: LogTip,
     /// The tips of all logs outside `replaced/`, and the tips that the manifests record.
-    seen: Vec<LogTip>,
+    known_tips: Vec<LogTip>,
     /// The timelines with entries that are missing from the new store, and whose loss nobody has confirmed.
     pub divergent_timelines: Vec<OtherTimeline>,
     /// The directory of the longest log of the chosen timeline.
@@ -158,7 +158,7 @@ pub struct Recovery<'a> {
     pub was_interrupted: bool,
 }
 
-pub(super) fn failed(error: raft::Error) -> Error {
+pub(super) fn refused_by_store(error: raft::Error) -> Error {
     Error::refused(error.to_string())
 }
 
@@ -184,11 +184,11 @@ impl BackupFile {
         let rows = snapshot::summary(&mut self.rewound()?)
             .map_err(|error| self.unusable(&error))?
             .snapshot();
-        let settings = read::settings(&rows).map_err(failed)?;
+        let settings = read::settings(&rows).map_err(refused_by_store)?;
         require_recent(settings.raised_generation).map_err(|error| self.unusable(&error))?;
 
         let backup = read::backup(&rows)
-            .map_err(failed)?
+            .map_err(refused_by_store)?
             .ok_or_else(|| self.unusable(&"it does not record which cluster it belongs to"))?;
         Ok((backup, Summary::of(&rows)?))
     }
@@ -344,7 +344,7 @@ impl<'a> Recovery<'a> {
             _drive_locks: drive_locks,
             tip: best.tip,
             found_in: best.found_in,
-            seen: choice.seen,
+            known_tips: choice.seen,
             divergent_timelines: choice.others,
             findings: best.findings,
             node,
@@ -387,7 +387,10 @@ impl<'a> Recovery<'a> {
         let own_log = self.data.before_replacement(LOG_DIR);
         own_log.is_ok_and(|path| self.findings.complete.contains(&path))
             && self.findings.inconsistency.is_none()
-            && self.seen.iter().all(|other| self.tip.supersedes(other))
+            && self
+                .known_tips
+                .iter()
+                .all(|other| self.tip.supersedes(other))
     }
 
     fn has_two_timelines(&self) -> bool {
@@ -510,7 +513,7 @@ impl<'a> Recovery<'a> {
         } else {
             Phase::Recovering
         })?;
-        data.move_both_to_replaced()?;
+        data.move_log_and_store_to_replaced()?;
 
         // Begin a new timeline, on which this node is the only member. The number 0 belongs to the cluster's first
         // timeline.
@@ -531,7 +534,7 @@ impl<'a> Recovery<'a> {
         let store = data.path().join(METADATA_DIR);
         files::rename(&self.store, &store)?;
         data.create_private_dirs()?;
-        let kv = DiskKv::open(&store).map_err(failed)?;
+        let kv = DiskKv::open(&store).map_err(refused_by_store)?;
 
         // Create the Raft group again, with a new log.
         let manifests = self.survey.drives.iter().flat_map(|drive| &drive.manifest);
@@ -545,7 +548,7 @@ impl<'a> Recovery<'a> {
             },
         };
         let log = log_at(&data.path().join(LOG_DIR));
-        let history = self.tip.history_after_recovery(timeline, &self.seen);
+        let history = self.tip.history_after_recovery(timeline, &self.known_tips);
         offline_work(offline::refound(
             &log,
             &kv,

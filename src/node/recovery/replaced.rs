@@ -105,7 +105,7 @@ impl DataDir {
         }
 
         let bytes = files::read(&incarnations, Secrecy::Public)?;
-        files::replace_secret(
+        files::replace_atomically(
             &self.path().join(LOG_DIR).join(INCARNATION_LOG_FILE),
             &bytes,
         )
@@ -126,7 +126,7 @@ impl DataDir {
 
     /// Moves the log and the store to `replaced/` for a recovery. If one is missing, an empty placeholder goes there,
     /// so that a repeated recovery does not mistake the new files for the old ones.
-    pub fn move_both_to_replaced(&self) -> Result<()> {
+    pub fn move_log_and_store_to_replaced(&self) -> Result<()> {
         let replaced = self.path().join(REPLACED_DIR);
         files::make_private_dir(&replaced)?;
 
@@ -197,7 +197,7 @@ impl DataDir {
     pub fn end_recovery(&self) -> Result<()> {
         Phase::Normal.write(self.path())?;
 
-        // Remove the empty placeholders that `move_both_to_replaced` has created.
+        // Remove the empty placeholders that `move_log_and_store_to_replaced` has created.
         let replaced = self.path().join(REPLACED_DIR);
         for path in [
             replaced.join(METADATA_DIR),

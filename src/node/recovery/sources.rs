@@ -14,7 +14,7 @@ use raft::offline::{
 };
 use raft::state::kv::{DiskKv, Kv, legacy};
 
-use super::plan::failed;
+use super::plan::refused_by_store;
 use super::ranking::{LogGroup, rank};
 use super::store::offline_work;
 use super::{BackupFile, RecoveryOptions, Summary};
@@ -303,12 +303,12 @@ impl Builder<'_> {
         for store in members.iter().flat_map(|member| &member.store) {
             match add_store(store, &self.scratch.new_path(), &mut sources) {
                 Err(error @ raft::Error::StoreDamaged(_)) => self.damage.push(error.to_string()),
-                result => result.map_err(failed)?,
+                result => result.map_err(refused_by_store)?,
             }
         }
 
         let path = self.scratch.new_path();
-        let kv = Arc::new(DiskKv::open(&path).map_err(failed)?);
+        let kv = Arc::new(DiskKv::open(&path).map_err(refused_by_store)?);
         let findings = offline_work(offline::salvage(sources, &kv))?;
         let summary = Summary::of(&kv.snapshot())?;
         if summary.end.is_none() {

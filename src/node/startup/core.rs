@@ -588,7 +588,7 @@ fn open_s3(
         ready: Box::new(move || health.is_ready()),
         public_metrics: stats::public_metrics(plan),
         check_replica: replica_check(plan, metadata),
-        change_iam_user: shared.iam_changes.handler(iam::server::WORK_TIME),
+        change_iam_user: shared.iam_changes.handler(iam::server::REQUEST_TIME_MAX),
         minio_admin: shared.minio_admin.handler(),
         has_wrong_credential: shared.has_wrong_credential.clone(),
         is_traced: shared.tracer.is_active.clone(),

@@ -116,7 +116,7 @@ pub(super) fn open(
 
     let notes = DriveNotes {
         shared_disks: drives.notes(),
-        skipped: drives.skipped.clone(),
+        ignored_flags: drives.ignored_flags.clone(),
     };
     for note in &notes.shared_disks {
         tracing::warn!("{note}");
@@ -224,7 +224,9 @@ impl HostDrives {
         }
         let config = configure(&drive, disk);
 
-        drives.skipped.retain(|flag| !flag.is_for(&drive.path));
+        drives
+            .ignored_flags
+            .retain(|flag| !flag.is_for(&drive.path));
         drives
             .all
             .retain(|existing| existing.number != drive.number);
@@ -243,7 +245,7 @@ impl HostDrives {
     fn update_notes(&self, drives: &Drives) {
         *self.notes.lock() = DriveNotes {
             shared_disks: drives.notes(),
-            skipped: drives.skipped.clone(),
+            ignored_flags: drives.ignored_flags.clone(),
         };
     }
 }
@@ -293,7 +295,7 @@ impl DriveSource for HostDrives {
             .map_err(|cause| Error::refused(format!("cannot use {}: {cause}", path.display())))?;
 
         // Find out what else is on the same disk: another drive, the data directory or the root directory.
-        let mut sharer = self
+        let mut shares_disk_with = self
             .drives
             .lock()
             .all
@@ -310,17 +312,17 @@ impl DriveSource for HostDrives {
             (self.data.path(), "the data directory"),
             (Path::new("/"), "the root directory"),
         ] {
-            if sharer.is_none()
+            if shares_disk_with.is_none()
                 && volume_and_space(path).is_ok_and(|(other, _)| other.shares_disk_with(&volume))
             {
-                sharer = Some(name.to_owned());
+                shares_disk_with = Some(name.to_owned());
             }
         }
 
         let holds_a_drive =
             with_deadline(path, |path| Ok(path.join(MARKER_FILE).exists())) == Ok(true);
         Ok(FileSystem {
-            sharer,
+            shares_disk_with,
             space,
             holds_a_drive,
             class: device::describe(&volume).class,

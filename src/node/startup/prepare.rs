@@ -104,7 +104,7 @@ pub fn prepare(
     let listen = config.listen.unwrap_or(record.listen_address());
     access::check_stored_files(data.path())?;
     if !data.path().join(LOG_DIR).exists() {
-        checks::first_space(data.path())?;
+        checks::space_for_new_node(data.path())?;
     }
     let (addresses, port_claims) = claim_ports(&config, listen)?;
 

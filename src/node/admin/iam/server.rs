@@ -16,12 +16,12 @@ use crate::admin::gateway::{Client, Queue};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 
 /// The longest time that one request takes.
-pub(crate) const WORK_TIME: Duration = CreateIamUser::RESPONSE_TIME;
+pub(crate) const REQUEST_TIME_MAX: Duration = CreateIamUser::RESPONSE_TIME;
 
 /// Answers requests for as long as the core runs.
 pub(crate) async fn serve(queue: Queue<Request, Response>, admin: Admin) {
-    let run = async |request: &Request| run(&admin, request).await.map(Ok);
-    queue.serve(run, |error| Err(refusal(error))).await;
+    let handle = async |request: &Request| run(&admin, request).await.map(Ok);
+    queue.serve(handle, |error| Err(to_iam_error(error))).await;
 }
 
 async fn run(admin: &Admin, request: &Request) -> RpcResult<Option<Created>> {
@@ -49,14 +49,14 @@ async fn run(admin: &Admin, request: &Request) -> RpcResult<Option<Created>> {
                 name: user(),
                 path: path.clone(),
             };
-            return client.call::<CreateIamUser>(request).await.map(created);
+            return client.call::<CreateIamUser>(request).await.map(to_created);
         }
         Change::CreateAccessKey => {
             let request = KeyName { name: user() };
             return client
                 .call::<CreateIamAccessKey>(request)
                 .await
-                .map(created);
+                .map(to_created);
         }
         Change::DeleteUser => {
             client
@@ -86,7 +86,7 @@ async fn run(admin: &Admin, request: &Request) -> RpcResult<Option<Created>> {
     Ok(None)
 }
 
-fn created(report: IamCreated) -> Option<Created> {
+fn to_created(report: IamCreated) -> Option<Created> {
     Some(Created {
         user: report.user,
         id: report.id,
@@ -98,7 +98,7 @@ fn created(report: IamCreated) -> Option<Created> {
 }
 
 /// Converts an error to the IAM error code that clients expect.
-fn refusal(error: RpcError) -> S3Error {
+fn to_iam_error(error: RpcError) -> S3Error {
     let code = match error.code() {
         ErrorCode::NotFound => Code::NoSuchEntity,
         ErrorCode::NameTaken => Code::EntityAlreadyExists,

@@ -307,12 +307,17 @@ pub(super) async fn commit_change(
 }
 
 pub(super) async fn encrypt_pair(admin: &Admin, pair: &Credentials) -> RpcResult<KeyPair> {
-    let writer = admin.secrets.roots.agreed().await?.ok_or_else(|| {
-        ErrorCode::FailedPrecondition.with(
+    let writer = admin
+        .secrets
+        .roots
+        .writer_for_agreed_root()
+        .await?
+        .ok_or_else(|| {
+            ErrorCode::FailedPrecondition.with(
             "this node does not have the cluster's root credential, which encrypts the secret: run \
              the command on a node that serves S3",
         )
-    })?;
+        })?;
 
     let roots = admin.secrets.roots.table();
     if roots.get(&pair.access_key_id).is_some() {

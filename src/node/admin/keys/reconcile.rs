@@ -144,12 +144,12 @@ fn compare(old: &KeyRecord, new: &KeyRecord) -> Differences {
     };
 
     let mut differences = Differences::default();
-    differences.show("the access key id", id(old), id(new));
-    differences.name("secret", &old.pairs, &new.pairs);
+    differences.add("the access key id", id(old), id(new));
+    differences.add_without_values("secret", &old.pairs, &new.pairs);
     differences
         .fields
         .extend(rights::describe(&permissions(old), &permissions(new)));
-    differences.show("the expiry", expiry(old), expiry(new));
-    differences.show("the state", state(old), state(new));
+    differences.add("the expiry", expiry(old), expiry(new));
+    differences.add("the state", state(old), state(new));
     differences
 }

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use s3::error::Code;
 use s3::minio::admin::{Handler, Request, Response};
 
-use super::server::{WORK_TIME, refusal, run};
+use super::server::{REQUEST_TIME_MAX, refusal, run};
 use super::update::keep_keys_updated;
 use crate::admin::Admin;
 use crate::admin::gateway::Queue;
@@ -50,8 +50,8 @@ pub struct Queues {
 impl Queues {
     /// Returns the function with which a core's S3 service submits a request.
     pub(crate) fn handler(&self) -> Handler {
-        let for_administrator = self.administrators.handler(WORK_TIME);
-        let for_user = self.users.handler(WORK_TIME);
+        let for_administrator = self.administrators.handler(REQUEST_TIME_MAX);
+        let for_user = self.users.handler(REQUEST_TIME_MAX);
         let places = self.places.clone();
 
         Box::new(move |request: Request| {

@@ -28,7 +28,7 @@ use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::text::{listed, quoted};
 
 /// The longest time that one request takes.
-pub(super) const WORK_TIME: Duration = CIPHER_TIMEOUT
+pub(super) const REQUEST_TIME_MAX: Duration = CIPHER_TIMEOUT
     .saturating_mul(2)
     .saturating_add(PutMinioUser::RESPONSE_TIME);
 

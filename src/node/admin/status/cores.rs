@@ -14,12 +14,12 @@ pub fn all(registry: &StatsRegistry) -> Vec<Core> {
         .collect()
 }
 
-fn core_status(core: u16, snapshots: &StatsWindow) -> Core {
-    let latest = &*snapshots.latest;
+fn core_status(core: u16, samples: &StatsWindow) -> Core {
+    let latest = &*samples.latest;
     let zero = CoreStats::default();
-    let earlier = snapshots.earlier.as_deref().unwrap_or(&zero);
+    let earlier = samples.earlier.as_deref().unwrap_or(&zero);
     // Without an earlier sample, the window begins at the start of the process.
-    let window = snapshots
+    let window = samples
         .earlier
         .as_ref()
         .map_or(latest.total, |earlier| latest.at - earlier.at);

@@ -70,12 +70,17 @@ async fn find(admin: &Admin, name: &str) -> RpcResult<TargetRecord> {
 }
 
 async fn secret_writer(admin: &Admin) -> RpcResult<SecretWriter> {
-    admin.secrets.roots.agreed().await?.ok_or_else(|| {
-        ErrorCode::FailedPrecondition.with(
+    admin
+        .secrets
+        .roots
+        .writer_for_agreed_root()
+        .await?
+        .ok_or_else(|| {
+            ErrorCode::FailedPrecondition.with(
             "this node does not have the cluster's root credential, which encrypts the secrets of \
              targets: run the command on a node that serves S3",
         )
-    })
+        })
 }
 
 async fn commit(admin: &Admin, change: ChangeTarget) -> RpcResult<()> {
@@ -131,23 +136,23 @@ pub(super) async fn reconcile(admin: &Admin, declared: DeclaredTarget) -> RpcRes
         ..TargetRecord::default()
     });
 
-    let unlocked = Target::unlock(record.clone(), &admin.secrets.roots.table());
-    let secrets = unlocked.map(|target| target.secrets).unwrap_or_default();
+    let decrypted = Target::decrypt(record.clone(), &admin.secrets.roots.table());
+    let secrets = decrypted.map(|target| target.secrets).unwrap_or_default();
     let new =
         definition::change(record.clone(), secrets.clone(), request.clone()).map_err(invalid)?;
 
     let before = TargetReport::of(&record);
     let after = TargetReport::of(&new.record);
     let mut differences = Differences::default();
-    differences.name("URL", &secrets.url, &new.secrets.url);
+    differences.add_without_values("URL", &secrets.url, &new.secrets.url);
     compare_settings(&mut differences, &before, &after);
-    differences.name("secret", &secrets.password, &new.secrets.password);
-    differences.name(
+    differences.add_without_values("secret", &secrets.password, &new.secrets.password);
+    differences.add_without_values(
         "signing key",
         &secrets.signing_key,
         &new.secrets.signing_key,
     );
-    differences.name("CA certificates", &record.ca, &new.record.ca);
+    differences.add_without_values("CA certificates", &record.ca, &new.record.ca);
 
     if !differences.fields.is_empty() && !declared.dry_run {
         save(admin, record, request, revision).await?;
@@ -161,7 +166,7 @@ fn compare_settings(differences: &mut Differences, old: &TargetReport, new: &Tar
         .into_iter()
         .zip(settings_in_words(new))
     {
-        differences.show(subject, old, new);
+        differences.add(subject, old, new);
     }
 }
 
@@ -218,11 +223,11 @@ async fn save(
     revision: Option<u64>,
 ) -> RpcResult<TargetReport> {
     let writer = secret_writer(admin).await?;
-    let unlocked = Target::unlock(record.clone(), &admin.secrets.roots.table());
+    let decrypted = Target::decrypt(record.clone(), &admin.secrets.roots.table());
 
     // Allow the update even if the old secrets cannot be decrypted, because an update is the only way to give the
     // target new secrets.
-    if unlocked.is_none() && revision.is_some() {
+    if decrypted.is_none() && revision.is_some() {
         tracing::warn!(
             "cannot decrypt the old secrets of the target {}, so this update discards them: give all of its secrets \
              with `hamster target update`",
@@ -230,7 +235,7 @@ async fn save(
         );
     }
 
-    let old_secrets = unlocked.map(|target| target.secrets).unwrap_or_default();
+    let old_secrets = decrypted.map(|target| target.secrets).unwrap_or_default();
     let old_signing_key = old_secrets.signing_key.clone();
     let Target {
         mut record,
@@ -281,7 +286,7 @@ pub(super) async fn test(
         return Err(invalid("--bucket must name a bucket at an S3 target"));
     }
 
-    let Some(target) = Target::unlock(record, &admin.secrets.roots.table()) else {
+    let Some(target) = Target::decrypt(record, &admin.secrets.roots.table()) else {
         return Err(ErrorCode::FailedPrecondition.with(format!(
             "this node cannot decrypt the secrets of the target {name}: run the command on a node \
              that serves S3, or see `hamster status`"

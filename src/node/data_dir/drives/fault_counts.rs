@@ -77,7 +77,7 @@ impl FaultCountsKeeper {
 
         let (stop, stopping) = flume::bounded(1);
         let (running, stopped) = flume::bounded(0);
-        let spawned = engine::io::spawn_thread("drive-history", move || {
+        let spawned = engine::io::spawn_thread("fault-counts", move || {
             keep_saving(file, &drives, &stopping);
             drop(running);
         });
@@ -110,7 +110,7 @@ fn keep_saving(file: PathBuf, drives: &NodeDrives, stopping: &flume::Receiver<()
         let current = FaultCountsRecord::of(drives);
         if current != saved {
             let result =
-                files::replace_secret(&file, &record::encode(FAULT_COUNTS_RECORD, &current));
+                files::replace_atomically(&file, &record::encode(FAULT_COUNTS_RECORD, &current));
             match &result {
                 Ok(()) => saved = current,
                 Err(_) if was_failing => {}

@@ -184,7 +184,7 @@ pub struct Drives {
     /// All drives that were not removed, including the missing ones.
     pub all: Vec<Drive>,
     /// The flags that are ignored. Missing drives are reported separately.
-    pub skipped: Vec<IgnoredFlag>,
+    pub ignored_flags: Vec<IgnoredFlag>,
     /// The data directory's initial [`engine::drives::probe_count`] for this run.
     pub probe_count: u64,
 }
@@ -361,7 +361,7 @@ impl DataDir {
 
         let Matching {
             mut record,
-            skipped,
+            ignored_flags,
             ..
         } = matching;
         // Keep a removed drive on record while a flag names its path. Once the disk is unmounted, the empty mount point
@@ -376,7 +376,7 @@ impl DataDir {
 
         let drives = Drives {
             all,
-            skipped,
+            ignored_flags,
             probe_count,
         };
         Ok(Drives {
@@ -452,7 +452,7 @@ impl DataDir {
             .rposition(|(entry, presence)| entry.path == *path && *presence != Presence::Unmatched);
         let index = match (
             matched_index.map(|index| (index, &matching.presence[index])),
-            matching.skipped.first(),
+            matching.ignored_flags.first(),
         ) {
             (Some((_, Presence::Missing(cause))), _) => {
                 return Err(Error::refused(format!("cannot use {path}: {cause}")));

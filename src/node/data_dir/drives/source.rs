@@ -21,7 +21,7 @@ pub struct FoundDrive {
 /// The file system of a directory that may become a drive.
 pub struct FileSystem {
     /// What else is on the same disk, if anything: a drive, the data directory or the root directory.
-    pub sharer: Option<String>,
+    pub shares_disk_with: Option<String>,
     /// Its free bytes and its reserve.
     pub space: Space,
     /// Whether the directory is marked as a drive, so that it cannot become a new one.
@@ -36,7 +36,7 @@ pub struct DriveNotes {
     /// A sentence for each disk that several drives share.
     pub shared_disks: Vec<String>,
     /// The flags that are ignored. Missing drives are reported separately.
-    pub skipped: Vec<IgnoredFlag>,
+    pub ignored_flags: Vec<IgnoredFlag>,
 }
 
 /// Where a running node finds its drives. The simulator has its own implementation.

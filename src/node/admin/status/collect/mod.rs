@@ -498,7 +498,7 @@ fn drives(
 
 /// Returns the facts about one of this node's drives that no other node knows.
 fn own_drive(disk: &engine::drives::Disk, status: DriveStatus) -> Drive {
-    let history = disk.fault_counts();
+    let faults = disk.fault_counts();
     let device = disk.device().cloned().unwrap_or_default();
     let micros = |source| {
         disk.latency(source)
@@ -535,14 +535,14 @@ fn own_drive(disk: &engine::drives::Disk, status: DriveStatus) -> Drive {
         serial: device.serial,
         file_system_id: device.file_system_id,
         counts: Some(DriveCounts {
-            read_errors: history.read_errors,
-            write_errors: history.write_errors,
-            corrupt_shards: history.corrupt_shards,
-            slow_operations: history.slow_operations,
-            hangs: history.hangs,
+            read_errors: faults.read_errors,
+            write_errors: faults.write_errors,
+            corrupt_shards: faults.corrupt_shards,
+            slow_operations: faults.slow_operations,
+            hangs: faults.hangs,
             read_latency_us: micros(IoSource::Reads),
             write_latency_us: micros(IoSource::Segments),
-            recently_corrupt: history.integrity() != Integrity::Sound,
+            recently_corrupt: faults.integrity() != Integrity::Sound,
         }),
         ..Drive::default()
     }

@@ -100,7 +100,7 @@ pub struct Matching {
     /// The presence of each drive, in the order of `record.drives`.
     pub presence: Vec<Presence>,
     /// The flags that have no effect.
-    pub skipped: Vec<IgnoredFlag>,
+    pub ignored_flags: Vec<IgnoredFlag>,
 }
 
 /// Returns the directories that must be examined. The recorded paths come first, so that a drive takes precedence over
@@ -136,7 +136,7 @@ pub fn match_drives(
         matching: Matching {
             record: old_record.clone(),
             presence,
-            skipped: Vec::new(),
+            ignored_flags: Vec::new(),
         },
     };
 
@@ -186,7 +186,11 @@ pub fn match_drives(
 
     let matching = matcher.matching;
     if matching.record.drives.is_empty() {
-        let warnings: Vec<String> = matching.skipped.iter().map(ToString::to_string).collect();
+        let warnings: Vec<String> = matching
+            .ignored_flags
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         return Err(Error::refused(format!(
             "this node has no drive: {}",
             warnings.join("; ")
@@ -521,7 +525,7 @@ impl Matcher<'_> {
         match expected.filter(|index| !self.is_removed(*index)) {
             Some(index) => self.set_location(index, path, Presence::Missing(cause)),
             None if self.options.given.contains(path) => {
-                self.matching.skipped.push(IgnoredFlag::Drive {
+                self.matching.ignored_flags.push(IgnoredFlag::Drive {
                     path: path.clone(),
                     cause,
                 });
@@ -555,7 +559,9 @@ impl Matcher<'_> {
             && data_dir_index
                 .is_some_and(|index| !self.is_replaced(index) && !self.drives()[index].is_retired)
         {
-            self.matching.skipped.push(IgnoredFlag::RemovedDataDir);
+            self.matching
+                .ignored_flags
+                .push(IgnoredFlag::RemovedDataDir);
         } else if is_named
             || (has_no_other_flag && (0..self.drives().len()).all(|index| self.is_removed(index)))
         {
@@ -599,7 +605,7 @@ impl Matcher<'_> {
             entry.is_retired = count < added;
             if !entry.is_retired {
                 self.matching
-                    .skipped
+                    .ignored_flags
                     .push(IgnoredFlag::ReplacesDrive(entry.number));
             }
         }

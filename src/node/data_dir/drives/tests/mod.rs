@@ -87,7 +87,7 @@ impl Machine {
                 .all
                 .iter()
                 .map(word)
-                .chain(drives.skipped.iter().map(|_| "!".to_owned()));
+                .chain(drives.ignored_flags.iter().map(|_| "!".to_owned()));
             words.collect::<Vec<_>>().join(" ")
         };
         let first = describe(self.open(flags).unwrap());
@@ -158,7 +158,7 @@ impl Machine {
             .all
             .into_iter()
             .filter_map(|drive| drive.size.err())
-            .chain(drives.skipped.iter().map(ToString::to_string))
+            .chain(drives.ignored_flags.iter().map(ToString::to_string))
             .collect()
     }
 
@@ -527,7 +527,7 @@ fn a_drive_is_used_by_one_process_and_wins_over_its_copy() {
     assert_eq!(
         machine
             .open("a link")
-            .map(|drives| (drives.all.len(), drives.skipped.len()))
+            .map(|drives| (drives.all.len(), drives.ignored_flags.len()))
             .unwrap(),
         (1, 1)
     );
