@@ -64,7 +64,8 @@ pub fn choose_io(mode: IoMode, cores: u16) -> Result<()> {
     Ok(())
 }
 
-/// Checks the limits of the process against what glommio needs in addition to our rings. `None` means unlimited.
+/// Checks the limits of the process against what glommio needs in addition to the cores' io_uring rings. `None` means
+/// unlimited.
 fn glommio_fits(locked_bytes: Option<u64>, open_files: Option<u64>, cores: u16) -> Result<()> {
     if let Some(limit) = locked_bytes
         && limit < Backend::GLOMMIO_LOCKED_BYTES_MIN

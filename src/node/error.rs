@@ -12,7 +12,8 @@ pub enum Error {
     /// The command line or an environment variable is invalid: exit code 2.
     #[error("{0}")]
     Usage(String),
-    /// The machine, a file or another process prevents startup, or a node cannot be queried: exit code 3.
+    /// The machine, a file or another process prevents startup or another operation, or a node cannot be queried: exit
+    /// code 3.
     #[error("{0}")]
     Refused(String),
     /// A stored file is lost, corrupt or unreadable: exit code 3. The message does not include a next step yet, because
@@ -45,7 +46,7 @@ impl Error {
         Self::Usage(one_line(message.into()))
     }
 
-    /// Creates an error that prevents startup.
+    /// Creates an error for an operation that the machine, a file or another process prevents.
     pub fn refused(message: impl Into<String>) -> Self {
         Self::Refused(one_line(message.into()))
     }
@@ -83,8 +84,8 @@ impl Error {
         Self::Failed(one_line(message.into()))
     }
 
-    /// The process exit code: 1 for a failure, 2 for a usage error, and 3 if startup was refused or a node could not be
-    /// queried.
+    /// The process exit code: 1 for a failure, 2 for a usage error, and 3 if an operation was refused, stored data is
+    /// damaged or lost, or a node could not be queried.
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Failed(_) | Self::No => 1,

@@ -5,7 +5,7 @@
 //!
 //! Each module imports only those listed after it: `startup`, `admin`, `metrics`, `health`, `changes`, `jobs`,
 //! `cluster`, `recovery`, `identity`, `checks`, `tls`, `config`, `fatal`, `telemetry`, `data_dir`, and the leaves
-//! `endpoint`, `error`, `json`, `latch`, `limits`, `minio`, `secret` and `text`.
+//! `endpoint`, `error`, `json`, `latch`, `limits`, `minio`, `secret`, `target_secrets` and `text`.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! Limits that several modules share, and those that are smaller in the simulator, so that its short runs reach them.
+//! Limits that several modules share, and those that differ in the simulator, mostly so that its short runs reach them.
 
 use std::time::Duration;
 

@@ -29,7 +29,7 @@ use crate::jobs::repair::{PAUSED_BY_RECOVERY, awaits_readmission};
 use crate::limits::CHANGE_LOG_LIMIT_MIN;
 use crate::text::quoted;
 
-/// The shortest out delay and scrub interval.
+/// The shortest out delay, scrub interval and backup interval.
 const DURATION_MIN: Duration = Duration::from_secs(1);
 
 /// The request of [`super::api::Tune`]. An absent field leaves its setting unchanged, and 0 restores the default.
@@ -250,6 +250,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         Some(default_cors::rules(&origins).map_err(|why| ErrorCode::InvalidRequest.with(why))?)
     };
 
+    // Ask for any consent first, so that a request that needs it changes nothing.
     let member = node.as_ref().map(|text| admin.member(text)).transpose()?;
     if let Some(member) = &member
         && !confirmed
@@ -260,6 +261,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         check_drive_classes(admin)?;
     }
 
+    // The clock, the labels and the settings are separate commands, so a failure may leave the earlier ones applied.
     if trust_clock {
         resume_lifecycle(admin).await?;
     }
@@ -366,7 +368,7 @@ async fn resume_lifecycle(admin: &Admin) -> RpcResult<()> {
     Ok(())
 }
 
-/// Refuses to change a member's labels if new blobs would then tolerate fewer failures.
+/// Asks for consent if new blobs would tolerate fewer failures after this change of a member's labels.
 fn check_labels(
     admin: &Admin,
     number: u16,

@@ -94,7 +94,7 @@ pub struct Joined {
     /// For the operator: a description of the data that a forced replacement has lost.
     #[prost(string, optional, tag = "8")]
     pub loss: Option<String>,
-    /// See [`NodeRecord::timeline`].
+    /// The sender's [timeline](NodeRecord::timeline), which identifies the cluster's last recovery.
     #[prost(fixed64, tag = "9")]
     pub timeline: u64,
 }

@@ -101,7 +101,7 @@ pub struct Hello {
     /// Set in a reply that rejects the connection, because another process of the dialling node is still connected.
     #[prost(bool, tag = "9")]
     pub duplicate: bool,
-    /// See [`NodeRecord::timeline`].
+    /// The sender's [timeline](NodeRecord::timeline), which identifies the cluster's last recovery.
     #[prost(fixed64, tag = "10")]
     pub timeline: u64,
     /// Set by a CLI command: the user and the process that run it, for the log. The receiver cannot verify this text.

@@ -134,7 +134,8 @@ fn write_new_secret(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     file.sync_all()
 }
 
-/// Replaces a file atomically: after a crash it holds the old bytes or the new ones.
+/// Replaces a file atomically: after a crash it holds the old bytes or the new ones. The new file has mode 600, so it
+/// may hold a secret.
 pub fn replace_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
     let mut temp = path.as_os_str().to_owned();
     temp.push(".new");

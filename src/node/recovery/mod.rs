@@ -19,6 +19,10 @@
 //! - Each recovery begins a *timeline*, and each startup begins a *branch* of that timeline. A log's *timeline history*
 //!   lists the branches that led to it.
 //! - The *tip* of a log is its last entry, together with its timeline history.
+//! - The *position* of a node's metadata is its last log entry, together with its latest recoveries. Its *fork* is the
+//!   recovery at which its timeline diverged from that of the other survivors.
+//! - The *survey* lists the manifests and the mirrors on a node's drives.
+//! - The cluster's *epoch* increases with each recovery, so that consumers of changes can tell that one has happened.
 //! - A log *contains* another log if it has all of that log's entries. It has *abandoned* the other log if a recovery
 //!   or a readmission has chosen it over that log. In both cases, it *supersedes* the other log.
 //! - To *resynchronise* is to move the log and the store to `replaced/`, and get the metadata from the other members.

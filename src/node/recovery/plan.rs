@@ -1,4 +1,4 @@
-//! Founds a cluster again on one stopped node, after its quorum or its data directory is permanently lost. The
+//! Re-creates a cluster on one stopped node, after its quorum or its data directory is permanently lost. The
 //! metadata comes from what is left in the data directory and on the drives, or from a backup. [`Recovery::plan`]
 //! builds the new store, and [`Recovery::run`] puts it in place.
 //!
@@ -47,7 +47,7 @@ const ORPHAN_GRACE_MS: u64 = 24 * 60 * 60 * 1000;
 pub struct RecoveryOptions<'a> {
     /// The backup to restore; `None` for the node's own metadata.
     pub from: Option<&'a BackupFile>,
-    /// Whether to go back to the time of the backup, even if a log continues it.
+    /// Whether to go back to the time of the backup, even if the node's log has later entries.
     pub discards_log: bool,
     /// The [id](OtherTimeline::id) of the timeline to recover; `None` for the one that `ranking` puts first.
     pub timeline: Option<u64>,
@@ -81,9 +81,9 @@ pub enum Confirmation {
 pub struct Summary {
     /// The term and the index of its last log entry; `None` if it is empty.
     pub end: Option<(u64, u64)>,
-    /// See [`Position::fork`].
+    /// The recovery at which its timeline forked from that of the other survivors: see [`Position::fork`].
     pub fork: Option<Fork>,
-    /// See [`Position::recoveries`].
+    /// Its latest recoveries, oldest first: see [`Position::recoveries`].
     pub recoveries: Vec<RecoveryRecord>,
     /// Its buckets and objects.
     pub totals: Totals,
@@ -114,7 +114,7 @@ impl Summary {
         })
     }
 
-    /// Returns how far the metadata reaches.
+    /// Returns the last log entry of the metadata, and the recoveries that led to that entry.
     pub fn position(&self) -> Position {
         let (term, index) = self.end.unwrap_or_default();
         Position {
@@ -131,6 +131,7 @@ pub struct Recovery<'a> {
     pub(super) drives: &'a [PathBuf],
     /// The node's identity, if it has survived.
     pub identity: Option<Identity>,
+    /// The manifests and the mirrors on the node's drives.
     survey: DriveSurvey,
     /// The directory of the new store, which is in `_scratch`.
     store: PathBuf,
@@ -152,12 +153,13 @@ pub struct Recovery<'a> {
     pub source: Source<'a>,
     /// The summary of the new store.
     pub summary: Summary,
-    /// With a backup: how far the node's own metadata reaches, if it has any.
+    /// With a backup: the position of the node's own metadata, if it has any.
     pub own_position: Option<Position>,
     /// Whether an earlier recovery began in this directory and did not finish.
     pub was_interrupted: bool,
 }
 
+/// Converts an error of the store or the log to a refusal, which has exit code 3.
 pub(super) fn refused_by_store(error: raft::Error) -> Error {
     Error::refused(error.to_string())
 }
@@ -213,7 +215,7 @@ impl BackupFile {
 
 /// What the disks of a stopped node hold.
 pub struct LocalMetadata {
-    /// How far the best metadata reaches.
+    /// The position of the best metadata.
     pub position: Position,
     /// The timeline of that metadata.
     pub timeline: u64,
@@ -297,9 +299,11 @@ impl<'a> Recovery<'a> {
 
     /// Builds the best store possible from what is left of the node's metadata. The store may be empty.
     fn gather(data: &'a DataDir, options: &RecoveryOptions<'a>) -> Result<Recovery<'a>> {
+        // The logs are read on a single core, so choose this process's I/O backend for one core.
         checks::choose_io(IoMode::Auto, 1)?;
         access::check_stored_files(data.path())?;
 
+        // Lock the drives, identify the node, and find its mirrors.
         let paths = [options.drives, &data.drive_paths()].concat();
         let drive_locks = drives::lock_all(&paths)?;
         let identity = identity::salvage(data.path())?;
@@ -331,6 +335,7 @@ impl<'a> Recovery<'a> {
             &survey,
         )?);
 
+        // Choose among the logs, and build the new store in a scratch directory.
         let scratch = Scratch::create(data)?;
         let choice = sources::choose(data, node.timeline, &survey, options, keys, &scratch)?;
         let best = choice.best;
@@ -382,7 +387,8 @@ impl<'a> Recovery<'a> {
         self.survey.possible_data_loss(&self.tip, &self.findings)
     }
 
-    /// Whether the new store has every entry that the node would have had with an undamaged data directory.
+    /// Whether the data directory's log is intact, the new store is consistent, and that store's tip supersedes every
+    /// other known tip.
     fn is_own_log_complete(&self) -> bool {
         let own_log = self.data.before_replacement(LOG_DIR);
         own_log.is_ok_and(|path| self.findings.complete.contains(&path))
@@ -408,8 +414,9 @@ impl<'a> Recovery<'a> {
         ))
     }
 
-    /// Finds this node among the members. If the node record is lost, rebuilds it for the cluster that `backup`
-    /// describes.
+    /// Finds this node among the members: by its id if that is known, otherwise by `name`, and otherwise as the only
+    /// member. If the node record is lost, rebuilds it for the cluster that `backup` describes. `backup` is the
+    /// description of either a backup or a checkpoint.
     fn identify(&mut self, backup: &BackupRecord, name: Option<&str>) -> Result<()> {
         let id = self.node.is_valid().then(|| self.node.node.clone());
         let id = id.or(drives::owner(self.drives)?);
@@ -480,6 +487,7 @@ impl<'a> Recovery<'a> {
         let mut known_numbers = drives::numbers(self.drives);
         known_numbers.extend(self.data.claimed_numbers());
 
+        // Drive 0 is the data directory, which needs no claim.
         let members = self.summary.members.iter();
         let own_member = members.filter(|member| member.number == self.node.number());
         own_member
@@ -541,6 +549,8 @@ impl<'a> Recovery<'a> {
         let circumstances = Circumstances {
             is_lossless,
             epoch_of_drives: manifests.map(|manifest| manifest.epoch).max().unwrap_or(0),
+            // A recovery that may have lost writes needs no deadline, because it keeps the orphans until the operator
+            // confirms it.
             keeps_orphans_until_ms: if is_lossless {
                 unix_ms() + ORPHAN_GRACE_MS
             } else {
@@ -574,6 +584,8 @@ fn load_master_keys(
         Source::Backup(_, backup, _) => backup.cluster.clone(),
         Source::Local => node.cluster.clone(),
     };
+
+    // If the id is still unknown, take it from the first encrypted mirror that has it.
     for mirror in survey.mirrors() {
         if cluster.is_empty() && !keys.is_empty() {
             let found =

@@ -1,5 +1,8 @@
 //! The handlers of `hamster history` and `hamster rewind`, which provide point-in-time recovery of a bucket. Times are
 //! seconds since 1970.
+//!
+//! The *window* is the period for which a bucket keeps its history. A *view* shows the bucket as it was at one second
+//! of that window. A *rewind* restores the bucket's objects from a view.
 
 pub(super) mod changes;
 pub(super) mod preview;
@@ -392,7 +395,8 @@ pub(super) async fn drop_span(admin: &Admin, request: DropRequest) -> RpcResult<
     let bucket = request.bucket;
     buckets::find(admin, &bucket).await?;
 
-    // The span must be sealed, because a later change within it would have no undo record.
+    // The span must be sealed, which means that no further change can get one of its seconds. Such a change would have
+    // no undo record.
     let clock_s = admin.metadata.local_history(&bucket).await?.record;
     let clock_s = clock_s.ok_or_else(|| no_window(&bucket))?.clock_s;
     let until_s = match request.until_s {

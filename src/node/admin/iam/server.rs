@@ -32,6 +32,8 @@ async fn run(admin: &Admin, request: &Request) -> RpcResult<Option<Created>> {
         &request.secret,
     )?;
     let user = || request.user.clone();
+
+    // In both requests, `None` as the second argument deletes the access key or the policy.
     let access_key = |id: &String, is_active| IamAccessKeyRequest {
         user: user(),
         access_key_id: id.clone(),
@@ -43,6 +45,7 @@ async fn run(admin: &Admin, request: &Request) -> RpcResult<Option<Created>> {
         document: document.cloned(),
     };
 
+    // Only the first two changes have a result to return.
     match &request.change {
         Change::CreateUser { path } => {
             let request = IamUserRequest {

@@ -73,6 +73,7 @@ pub fn of(members: &[Member], profile: Profile, is_counted: impl Fn(&Drive) -> b
         }
     }
 
+    // From here on, "node" stands for any such failure domain. Each entry lists the room of the domain's drives.
     let nodes: Vec<Vec<u64>> = domains.into_values().collect();
     Space {
         free_bytes: members
@@ -95,6 +96,7 @@ fn usable_bytes(nodes: &[Vec<u64>], profile: Profile) -> u64 {
         return 0;
     };
 
+    // Find the lowest limit of shards per node with which a blob fits.
     let per_node = (1..=shards)
         .find(|limit| shards_held(nodes, *limit) >= shards)
         .unwrap_or(shards);

@@ -97,6 +97,7 @@ pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
         tolerates = tolerates.after_losing(most_cut_off as u32);
     }
 
+    // An electorate is a set of voters that needs a majority. There are two while the voters are being changed.
     for electorate in &forecast.electorates {
         let ready_voters = &electorate.ready;
         let spare_voters = electorate.spare_votes().unwrap_or(0);

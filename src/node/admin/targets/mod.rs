@@ -31,7 +31,7 @@ use crate::text::{bytes, listed, quoted, storable};
 pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(18);
 
 impl Admin {
-    /// Returns the cluster's epoch and this node's time.
+    /// Returns this node's time, and the cluster's epoch, which increases with each recovery.
     pub(super) fn moment(&self) -> Moment {
         Moment {
             epoch: self.metadata.settings().epoch,
@@ -136,11 +136,13 @@ pub(super) async fn reconcile(admin: &Admin, declared: DeclaredTarget) -> RpcRes
         ..TargetRecord::default()
     });
 
+    // Apply the request to a copy of the target. Secrets that cannot be decrypted count as empty.
     let decrypted = Target::decrypt(record.clone(), &admin.secrets.roots.table());
     let secrets = decrypted.map(|target| target.secrets).unwrap_or_default();
     let new =
         definition::change(record.clone(), secrets.clone(), request.clone()).map_err(invalid)?;
 
+    // Compare the copy with the stored target, without revealing any secret.
     let before = TargetReport::of(&record);
     let after = TargetReport::of(&new.record);
     let mut differences = Differences::default();
@@ -293,6 +295,7 @@ pub(super) async fn test(
         )));
     };
 
+    // An S3 target is probed. A webhook or Kafka gets a test message.
     let connector = &admin.connector;
     let attempt = async {
         if target.record.is_s3() {

@@ -12,6 +12,7 @@ use crate::data_dir::files::{self, Secrecy};
 use crate::data_dir::record::{self, RecordType};
 use crate::error::{Error, Result};
 
+/// The name is frozen. It has nothing to do with a bucket's history.
 const FAULT_COUNTS_FILE: &str = "drive-history";
 const FAULT_COUNTS_RECORD: RecordType = RecordType {
     tag: *b"drvh",
@@ -76,6 +77,7 @@ impl FaultCountsKeeper {
         }
 
         let (stop, stopping) = flume::bounded(1);
+        // Nothing is sent on this channel: the thread reports that it has finished by dropping `running`.
         let (running, stopped) = flume::bounded(0);
         let spawned = engine::io::spawn_thread("fault-counts", move || {
             keep_saving(file, &drives, &stopping);
@@ -106,6 +108,7 @@ fn keep_saving(file: PathBuf, drives: &NodeDrives, stopping: &flume::Receiver<()
     let mut was_failing = false;
 
     loop {
+        // Anything but a timeout means that the keeper was dropped, so this save is the last.
         let is_last = stopping.recv_timeout(SAVE_INTERVAL) != Err(flume::RecvTimeoutError::Timeout);
         let current = FaultCountsRecord::of(drives);
         if current != saved {

@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 
 /// A drive that is ready to be opened by the cores.
 pub struct FoundDrive {
-    /// The drive.
+    /// The configuration with which the cores open the drive.
     pub config: DriveConfig,
     /// The records of all drives of the node, for the metadata.
     pub records: Vec<DriveRecord>,

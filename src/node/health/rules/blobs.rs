@@ -1,4 +1,5 @@
-//! Checks the redundancy of the stored blobs.
+//! Checks the redundancy of the stored blobs. A blob is *stuck* if it needs to be repaired or moved, but that is not
+//! possible now.
 
 use std::time::Duration;
 

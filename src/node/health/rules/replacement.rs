@@ -5,6 +5,8 @@
 //! - `drive replace` rejects the path of a drive that is still open.
 //! - A drain finishes only if other drives can take the shards.
 //!
+//! A drive is *dead* if its node is reachable, and the drive has a fault or keeps corrupting shards.
+//!
 //! The steps contain the placeholders of [`Subject::fill_in`].
 
 use super::Subject;
