@@ -1,6 +1,6 @@
 """Background work reads a hard drive in the order of the disk, and leaves it to clients half of the time.
 
-The seeks are counted on a model. With `-s`, the tests print the figures of docs/how-to/hardware.md."""
+The seeks are counted on a model. With `-s`, the tests print the figures of docs/explanation/scaling.md."""
 
 import concurrent.futures
 import contextlib

@@ -1,6 +1,6 @@
 """A node serves while its drives open, opening needs few seeks, and the index counts against the memory.
 
-With `-s`, the tests on the model of a hard drive print the figures of docs/how-to/hardware.md."""
+With `-s`, the tests on the model of a hard drive print the figures of docs/explanation/scaling.md."""
 
 import concurrent.futures
 import contextlib
