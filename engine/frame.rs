@@ -40,7 +40,7 @@ const FLAGS: usize = 25;
 /// The identity of a block; part of its checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockId {
-    /// The blob.
+    /// The blob's id.
     pub data_id: DataId,
     /// The shard index.
     pub shard: u8,

@@ -7,13 +7,13 @@ use crate::limits::{
 /// The memory sizes of one core, in bytes. The default has the full sizes given in [`crate::limits`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CoreMemory {
-    /// See [`BODY_BUDGET_BYTES`].
+    /// The budget for the bodies of requests and responses, at most [`BODY_BUDGET_BYTES`].
     pub bodies: usize,
-    /// See [`INPUT_BUDGET_BYTES`].
+    /// The budget for incomplete request heads and pipelined input, at most [`INPUT_BUDGET_BYTES`].
     pub input: usize,
     /// The core's contribution to the node's cache of blocks.
     pub block_cache: usize,
-    /// See [`BUFFER_POOL_BYTES`].
+    /// The free buffers that are kept for reuse, at most [`BUFFER_POOL_BYTES`].
     pub buffer_pool: usize,
 }
 

@@ -54,7 +54,8 @@ pub(crate) struct BlockCache {
     full_bytes: usize,
     /// The present capacity of each section, bytes.
     section_bytes: AtomicUsize,
-    /// Each section has its own lock, and is small enough that an eviction holds the lock only briefly.
+    /// The blocks, divided by the hash of their keys. Each section has its own lock, and is small enough that an
+    /// eviction holds the lock only briefly.
     sections: Box<[CachePadded<Mutex<Section>>]>,
     /// The admission filter: fingerprints of recently read blocks, indexed by a hash of their keys.
     recent_reads: Box<[AtomicU32]>,

@@ -85,7 +85,7 @@ pub struct NodeDrive {
     pub stores: usize,
     /// The drive's open segment files.
     pub open_files: Arc<OpenFiles>,
-    /// Whether the inventory must keep the drive's unreferenced shards, because they suggest a mistake.
+    /// Whether the drive's orphans must not be deleted, because its contents suggest a mistake.
     pub sweep_hold: SweepHold,
     /// The total number of stores of the drives in earlier slots.
     first_store: usize,
@@ -144,8 +144,9 @@ impl NodeDrive {
         !self.is_working() || disk.is_slow() || disk.is_unstable() || disk.is_corrupting()
     }
 
-    /// Records that the drive has compared its contents with the placement index, and reported its missing shards.
-    /// `lost_files` is the value of [`Disk::lost_files`] from before the comparison.
+    /// Records that the drive has completed an *inventory*: it has compared its contents with the shards that the
+    /// metadata lists for it, and reported the missing ones. `lost_files` is the value of [`Disk::lost_files`] from
+    /// before the comparison.
     pub fn set_verified(&self, lost_files: u64) {
         self.verified_losses.store(lost_files, Ordering::Relaxed);
     }
@@ -180,7 +181,7 @@ pub struct NodeDrives {
     slots: Box<[OnceLock<NodeDrive>]>,
     /// The number of slots that are filled.
     filled: AtomicUsize,
-    /// See [`NodeDrives::allow_summaries`].
+    /// Whether the stores may write summaries of their log segments; see [`NodeDrives::allow_summaries`].
     pub(crate) allows_summaries: Arc<AtomicBool>,
     /// Why a store in the data directory could not be opened. The node cannot run without that disk.
     pub(crate) system_error: OnceLock<Error>,
@@ -188,7 +189,7 @@ pub struct NodeDrives {
     initial: usize,
     cores: usize,
     keeps_headroom: AtomicBool,
-    /// See [`NodeDrives::is_metadata_full`].
+    /// Whether the cluster accepts no more metadata; see [`NodeDrives::is_metadata_full`].
     is_metadata_full: AtomicBool,
     /// The number of segment files that all drives together keep open.
     open_files_limit: AtomicUsize,
@@ -453,9 +454,9 @@ impl NodeDrives {
         self.is_metadata_full.store(is_full, Ordering::Relaxed);
     }
 
-    /// Returns the most bytes of new objects that a drive can take without crowding out the metadata. This is 0 for
-    /// every drive if the data directory is too full, and unlimited for a drive other than the data directory
-    /// otherwise.
+    /// Returns the most bytes of new objects that a drive can take without crowding out the metadata. If the data
+    /// directory is too full, this is 0 for every drive. Otherwise only the drive that is the data directory has a
+    /// limit.
     pub(crate) fn room_beside_metadata(&self, drive: &NodeDrive) -> u64 {
         match self.system.bytes_above_metadata_reserve() {
             0 => 0,

@@ -23,15 +23,16 @@ pub struct UnconfirmedShard {
     pub drive: DriveId,
     /// The blob's partition.
     pub partition: Partition,
-    /// The blob.
+    /// The blob's id.
     pub data_id: DataId,
 }
 
 /// For each shard, its partition and the time at which its write ended.
 type Table = HashMap<(DriveId, DataId), (Partition, Option<Instant>), FixedState>;
 
-/// The shards that peers have stored on this node. A shard stays listed until a command references it or its writer
-/// deletes it. These are the only orphans that a peer's failure can leave, so they can be collected without a scan.
+/// The shards that peers have stored on this node. A shard stays listed until a command references it, or until the job
+/// that deletes orphans has examined it. These are the only orphans that a peer's failure can leave, so they can be
+/// found without a scan.
 #[derive(Debug, Default)]
 pub struct Arrivals([Mutex<Table>; TABLES]);
 

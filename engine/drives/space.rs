@@ -159,7 +159,7 @@ impl Disk {
         (free != u64::MAX).then_some(free)
     }
 
-    /// Asks the file system for its free bytes, and returns them.
+    /// Asks the file system for its free bytes, and returns them; `u64::MAX` if the query fails.
     pub async fn measure(&self) -> u64 {
         self.measure_size()
             .await

@@ -2,14 +2,16 @@
 //! ping). A drive's *room* is the number of bytes of new shards that fit on it.
 //!
 //! A report is a list of three-byte entries: a drive's number (little-endian), and a value. The first entry of a drive
-//! holds its flags, the second its room for clients, and the third its room for repair. An entry is omitted if the room
-//! is unknown.
+//! holds its flags, the second its room for clients, and the third its room for repair. Entries are identified by their
+//! position, so a drive's entries end at the first unknown value.
 //!
-//! A fourth entry holds further flags: the drive seeks, the drive is opening, or its node is short of space for
-//! metadata. Version 0.3 ignores this entry, so the first three describe an opening drive as full and slow. A 0.3 peer
-//! then neither writes to the drive nor marks it out, and reads from it last.
+//! A fourth entry, which is omitted if it is zero, holds further flags: the drive may be a hard drive, the drive is
+//! opening, or its node is short of space for metadata.
 //!
-//! | bits of the flags | meaning |
+//! The first three entries describe an opening drive as full and slow. Version 0.3 needed that, because it ignored the
+//! fourth entry. The encoding stays because it is the format that version 0.4 uses.
+//!
+//! | bits of the first entry | meaning |
 //! |---|---|
 //! | 0 | full |
 //! | 1 | verified |
@@ -24,8 +26,10 @@ use crate::io::ALIGNMENT;
 
 /// The flag in the fourth entry of a drive that is opening.
 const OPENING: u8 = 1 << 1;
+/// The flag in the fourth entry of a drive that may be a hard drive.
 const SEEKS: u8 = 1;
-/// Version 0.4 neither sends nor reads this flag.
+/// The flag in the fourth entry of a drive whose node is short of space for metadata. Version 0.4 neither sends nor
+/// reads it.
 const LACKS_METADATA_SPACE: u8 = 1 << 2;
 
 /// The status of a drive, as its node reports it.
@@ -42,18 +46,18 @@ pub struct DriveStatus {
     pub room_bytes: Option<u64>,
     /// Like `room_bytes`, for a shard of a repair or a drain, which may use the headroom that clients leave.
     pub repair_room_bytes: Option<u64>,
-    /// Whether the drive has compared its contents with the placement index since the node started.
+    /// Whether the drive has compared its contents with the shards that the metadata lists for it. This is false again
+    /// after the drive is reopened or loses a segment file, and while records are being copied out of such a file.
     pub is_verified: bool,
     /// Whether the drive is still loading its index.
     pub is_opening: bool,
     /// Whether the drive works, but is very slow.
     pub is_slow: bool,
-    /// Whether the drive has hung or failed repeatedly, and is still on probation.
+    /// Whether the drive has hung or failed repeatedly, and has not worked for long enough since to be trusted again.
     pub is_unstable: bool,
     /// Whether the drive keeps corrupting shards.
     pub is_corrupting: bool,
-    /// Whether the drive may be a hard drive, and its node can report the locations of shards and read adjacent shards
-    /// together.
+    /// Whether the drive may be a hard drive: it is not known to be an SSD.
     pub seeks: bool,
     /// Whether the disk of its node's data directory is too full for more metadata.
     pub lacks_metadata_space: bool,
@@ -94,6 +98,8 @@ impl DriveStatus {
     /// Appends the entries of the drive with this number to a report.
     pub(super) fn append_to(self, report: &mut Vec<u8>, number: u16) {
         if self.is_opening {
+            // Send the first three entries of a full and slow drive, and then the flag that says why. The stand-in sets
+            // no flag of the fourth entry, so that entry is not sent twice.
             let stand_in = DriveStatus {
                 is_opening: false,
                 is_full: true,
@@ -111,6 +117,7 @@ impl DriveStatus {
             return;
         }
 
+        // The module's documentation has a table of these bits.
         let flags = u8::from(self.is_full)
             | (u8::from(self.is_verified) << 1)
             | (DiskFault::encode(self.fault) << 2)
@@ -149,6 +156,7 @@ impl DriveStatus {
         let mut room_bytes = values.next().map(decode_room);
         let mut repair_room_bytes = values.next().map(decode_room);
         let more_flags = values.next().unwrap_or(0);
+        // An opening drive is sent as full and slow, with no room. Undo that here and below.
         let is_opening = more_flags & OPENING != 0;
         if is_opening {
             room_bytes = None;
@@ -173,6 +181,8 @@ impl DriveStatus {
 }
 
 /// Encodes a size as a one-byte floating-point number: a count of pages, rounded down to three significant bits.
+///
+/// For example, 100 pages are rounded down to `6 << 4` = 96 pages, which have the code `4 * 4 + 6` = 22.
 fn encode_room(bytes: u64) -> u8 {
     let pages = bytes / ALIGNMENT as u64;
     let shift = pages.max(4).ilog2() - 2;

@@ -20,7 +20,7 @@ pub const PUBLISH_BYTES: usize = 16;
 /// holds the tombstone, which is removed at the same time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tombstone {
-    /// The blob.
+    /// The blob's id.
     pub data_id: DataId,
     /// Lowest id of a log segment that may hold a record of it.
     pub oldest: u32,

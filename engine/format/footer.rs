@@ -35,9 +35,9 @@ pub enum EntryKind {
     },
     /// A delete.
     Tombstone {
-        /// See [`Tombstone::oldest`].
+        /// The lowest id of a log segment that may hold a record of the blob ([`Tombstone::oldest`]).
         oldest: u32,
-        /// See [`Tombstone::newest`].
+        /// The highest id of such a segment ([`Tombstone::newest`]).
         newest: u32,
     },
     /// An extent of a large blob.
@@ -47,7 +47,7 @@ pub enum EntryKind {
 /// One entry of a footer. A delete record has one entry for each tombstone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentEntry {
-    /// The blob.
+    /// The blob's id.
     pub data_id: DataId,
     /// The shard of the blob.
     pub shard: u8,

@@ -51,7 +51,7 @@ pub struct Salt {
 /// The description of a blob's shard. The writer sets it, and it never changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct BlobHeader {
-    /// The blob.
+    /// The blob's id.
     pub data_id: DataId,
     /// Which of the k+m shards this is.
     pub shard: u8,

@@ -1,4 +1,5 @@
-//! The location of a stored extent or small shard.
+//! The location of a stored extent or small shard. An *extent* is a contiguous range of a segment file that holds part
+//! of a large shard.
 
 use crate::format::SegmentClass;
 
@@ -11,7 +12,7 @@ pub struct Location {
     pub segment: u32,
     /// Offset of the first block, in bytes. It is a multiple of 4096 in an extent segment, and of 8 in a log segment.
     pub offset: u64,
-    /// Framed length, bytes.
+    /// Length on disk, including the blocks' checksums, bytes.
     pub length: u32,
     /// Index of the extent in the shard, from 0.
     pub extent: u16,

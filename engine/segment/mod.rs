@@ -55,7 +55,7 @@
 //! The files of this module must not import each other in a cycle.
 //!
 //! Out of scope: the block format ([`crate::frame`]), which core owns a key ([`crate::placement`]), and which blobs are
-//! still referenced (the metadata decides, through [`Store::delete`] and orphan garbage collection).
+//! still referenced (the metadata decides, through [`Store::delete`] and the deletion of orphans).
 
 mod batch;
 mod compact;

@@ -1,4 +1,5 @@
-//! Names of segment files. The path follows from core, class and id, so that any core can open a segment.
+//! Names of the files of a [store](super). A segment's path follows from the store's number (`core`), and from the
+//! segment's class and id, so that any core can open the segment.
 
 use std::path::{Path, PathBuf};
 
@@ -7,9 +8,13 @@ use crate::format::SegmentClass;
 /// The role of a file in a store's directory, which the prefix of its name shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum FileRole {
+    /// A log segment.
     Log,
+    /// An extent segment.
     Extent,
+    /// An emptied log segment that is kept for reuse.
     Free,
+    /// A file that is still being filled. Startup removes it.
     New,
 }
 
@@ -56,7 +61,8 @@ fn parse_id(digits: &str) -> Option<u32> {
     u32::from_str_radix(digits, 16).ok()
 }
 
-/// The ids of the first and last log segment in a summary. They form the summary's file name.
+/// The ids of the first and last log segment in a *summary*, a file with copies of their footers. The ids form the
+/// summary's file name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Span {
     pub(super) first: u32,

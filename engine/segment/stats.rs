@@ -43,7 +43,7 @@ pub struct Stats {
     pub index_bytes: usize,
     /// Log segments compacted since startup.
     pub compactions: u64,
-    /// Blobs deleted by orphan garbage collection.
+    /// Blobs deleted as orphans.
     pub orphans_deleted: u64,
     /// Damaged locations found during and since startup.
     pub damaged: u64,

@@ -429,7 +429,7 @@ impl Store {
         self.shared().state_mut().extents.end_withholding();
     }
 
-    /// Marks a blob as referenced, so that orphan garbage collection keeps it.
+    /// Marks a blob as referenced, so that it is not deleted as an orphan.
     ///
     /// Returns whether the blob appears intact: all of its extents are here and lie within their files. For a small
     /// shard, the file of its log segment must still be in place, and compaction must not have found damage in it.

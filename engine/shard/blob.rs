@@ -17,7 +17,7 @@ use crate::placement::{DriveId, Partition, Profile};
 /// The id, profile and size of a blob; stored with the object's metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlobRef {
-    /// The blob.
+    /// The blob's id.
     pub data_id: DataId,
     /// The blob's partition, which determines the home core.
     pub partition: Partition,

@@ -4,8 +4,9 @@
 //! Requests travel over a [link](crate::transport::link), a multiplexed connection. A pin or the write of a large shard
 //! occupies a *stream*, one of the link's limited number of long-lived channels.
 //!
-//! Every wait for the peer times out after [`PEER_TIMEOUT`]. A write is also aborted as soon as the peer reports a disk
-//! fault, or is [skipped](crate::transport::peer_health) because its links keep failing.
+//! Every wait for the peer times out after [`PEER_TIMEOUT`]. The wait for a write is also aborted at its next periodic
+//! check if the peer reports the drive as faulty, opening, slow, unstable or corrupting, or if the peer has become
+//! [skipped](crate::transport::peer_health) because its links keep failing.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -118,7 +119,7 @@ impl RemoteDrive {
         self.links.is_skipped(self.id.node()) || self.is_down_or_faulty()
     }
 
-    /// See [`crate::drives::DriveStatus::seeks`].
+    /// Whether the node reports that the drive may be a hard drive; false if the node is unreachable.
     pub(super) fn seeks(&self) -> bool {
         self.link()
             .is_ok_and(|link| link.drive_status(self.id.number()).seeks)
@@ -211,7 +212,7 @@ impl RemoteDrive {
         wait_for_read(open).await
     }
 
-    /// See [`super::LocalDrive::places`].
+    /// Returns the position of each shard on the drive; see [`super::LocalDrive::places`].
     pub(super) async fn places(&self, names: &[ShardName]) -> Result<Vec<Place>> {
         let mut all_places = Vec::new();
         for batch in names.chunks(IDS_PER_REQUEST) {
@@ -231,7 +232,7 @@ impl RemoteDrive {
         Ok(all_places)
     }
 
-    /// See [`super::LocalDrive::read_all`].
+    /// Reads whole shards, each given with its framed length; see [`super::LocalDrive::read_all`].
     pub(super) async fn read_all(&self, shards: &[(ShardName, usize)]) -> Result<Buf> {
         let request = WholeShards {
             shards: shards.iter().map(|(name, _)| BlobIds::one(*name)).collect(),
@@ -337,8 +338,8 @@ impl RemoteWriter {
 
     /// Makes the shard durable and publishes it. Must not be called after a failed append.
     pub(super) async fn finish(self, blob: BlobHeader) -> Result<()> {
-        // A blob of a few blocks leaves some shards empty. No stream was opened for those, so only check that the node
-        // is reachable.
+        // A blob of a few blocks leaves some shards empty. No stream was opened for an empty shard, so only check that
+        // the node is reachable.
         let Some(mut channel) = self.channel else {
             return self.drive.link().map(drop);
         };

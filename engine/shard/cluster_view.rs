@@ -147,6 +147,7 @@ impl ClusterView {
         self.0.links.fault(number)
     }
 
+    /// Returns a drive's condition, taking the health of the links to its node into account.
     pub(super) fn condition(&self, drive: DriveId) -> Condition {
         match self.reported_condition(drive) {
             Condition::Up if self.0.links.is_skipped(drive.node()) => Condition::FaultyLink,
@@ -167,6 +168,7 @@ impl ClusterView {
         };
         match status.fault {
             Some(DiskFault::Missing) => Condition::Down,
+            // Reads may still work on a faulty drive, but not on a drive that has not loaded its index.
             Some(_) if status.is_opening => Condition::Down,
             Some(_) => Condition::Faulty,
             None if status.is_opening => Condition::Opening,

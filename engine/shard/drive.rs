@@ -68,7 +68,8 @@ impl Holder {
     }
 
     /// Returns a sort key for reads. Shards on this node come first, then shards on peers by latency, and finally
-    /// shards that are damaged or whose drives are faulty, slow or down.
+    /// shards that are damaged or on an [avoided](Drive::is_avoided) drive. A congested drive of this node ranks like a
+    /// very distant peer.
     pub(crate) fn read_rank(&self) -> ReadRank {
         let latency = match &self.drive {
             Drive::Local(drive) if drive.disk().is_congested() => HEDGE_DELAY_MAX,
@@ -96,7 +97,7 @@ impl Drive {
         matches!(self, Drive::Local(_))
     }
 
-    /// Whether the drive is down, faulty, slow, unstable or corrupting.
+    /// Whether the drive is down, opening, faulty, slow, unstable or corrupting, or the links to its node keep failing.
     pub(crate) fn is_avoided(&self) -> bool {
         match self {
             Drive::Local(drive) => drive.shared().is_avoided(),
@@ -104,7 +105,7 @@ impl Drive {
         }
     }
 
-    /// See [`crate::drives::DriveStatus::seeks`].
+    /// Whether the drive may be a hard drive: it is not known to be an SSD. False if its node is unreachable.
     pub fn seeks(&self) -> bool {
         match self {
             Drive::Local(drive) => !drive.disk().is_solid_state(),
@@ -278,7 +279,8 @@ impl ShardReader {
         self.shard().is_damaged
     }
 
-    /// Whether the shard is read only as a last resort: it is damaged, or its drive is down, faulty or slow.
+    /// Whether the shard is read only as a last resort: it is damaged, or its drive is congested or
+    /// [avoided](Drive::is_avoided).
     pub(crate) fn is_avoided(&self) -> bool {
         let is_congested =
             matches!(self, ShardReader::Local(reader) if reader.drive.disk().is_congested());

@@ -1,5 +1,8 @@
-//! Waits until enough shards of a blob are durable, and returns a [`Durable`]. A commit requires this guard, which
+//! Waits until enough shards of a blob are durable, and returns a [`Durable`]. A commit requires a `Durable`, which
 //! deletes the blob if it is never committed.
+//!
+//! A blob is *in flight* while a command may still commit it. Its shards are then not deleted as orphans, although no
+//! record refers to them. A *straggler* is a slow shard that a write does not wait for; repair adds it later.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -25,12 +28,12 @@ pub struct Durable {
     blob: BlobRef,
     drives: DriveIds,
     is_kept: bool,
-    /// Marks the blob as [in flight](super::in_flight), which protects its shards from orphan garbage collection.
+    /// Marks the blob as [in flight](super::in_flight), so that its shards are not deleted as orphans.
     in_flight: Option<InFlightGuard>,
 }
 
-/// Keeps a blob in flight (safe from orphan garbage collection) beyond one attempt to commit it. If the command was not
-/// executed, the blob's writer can then take the blob back. Dropping a claim deletes nothing.
+/// Keeps a blob in flight (safe from deletion as an orphan) beyond one attempt to commit it. If the command was not
+/// executed, the writer can turn the claim into a [`Durable`] for the next attempt. Dropping a claim deletes nothing.
 pub struct Claim {
     placement: Placement,
     blob: BlobRef,
@@ -47,15 +50,15 @@ impl Claim {
         }
     }
 
-    /// Takes back a stored blob that no command has referenced or released. The result does not record which shards are
-    /// missing; only the command has that information.
+    /// Turns the claim into a [`Durable`] again, after a commit that was not executed. The result does not record which
+    /// shards are missing; only the command has that information.
     pub fn take_back(self) -> Durable {
         Durable::new(self.placement, self.blob, self.in_flight)
     }
 }
 
 impl Durable {
-    /// Creates the guard for a blob whose shards are stored or about to be.
+    /// Takes responsibility for a blob whose shards are stored or about to be.
     pub(crate) fn new(
         placement: Placement,
         blob: BlobRef,
@@ -80,8 +83,9 @@ impl Durable {
         &self.drives
     }
 
-    /// Whether the blob is in flight only while this guard exists. If so, the caller must keep the guard until it knows
-    /// the outcome of the commit, because the shards could otherwise be deleted as orphans.
+    /// Whether dropping this value ends the blob's protection from deletion as an orphan. If so, the caller must keep
+    /// the value until it knows the outcome of the commit. False in a cluster with a single drive, where the protection
+    /// lasts until the node restarts.
     pub fn is_tracked(&self) -> bool {
         self.in_flight.is_some()
     }
@@ -146,7 +150,8 @@ impl Drop for Durable {
     }
 }
 
-/// Deletes an unreferenced blob from all of its drives. If that fails, orphan garbage collection deletes it.
+/// Deletes an unreferenced blob from all of its drives. A shard that cannot be deleted now is deleted later as an
+/// orphan.
 async fn delete(placement: &Placement, blob: BlobRef) {
     for drive in placement.used_drives(blob.profile) {
         delete_from(&drive, blob).await;
@@ -178,7 +183,7 @@ impl Placement {
     /// # Errors
     /// Returns the errors of [`super::LocalDrive::store`], or [`Error::Busy`] if too few copies became durable.
     pub async fn store(self, blob: SmallBlob) -> Result<Durable> {
-        // Write in a task of its own, which continues if the caller stops waiting. The guard is then dropped, and
+        // Write in a task of its own, which continues if the caller stops waiting. The `Durable` is then dropped, and
         // deletes the blob.
         let (sender, stored) = oneshot();
         io::spawn(async move {
@@ -511,7 +516,8 @@ async fn join_shards(placement: &Placement, blob: BlobRef, mut writes: ShardWrit
     Joined::All(results)
 }
 
-/// Decides whether a write with these results succeeds. Returns the missing shards: bit i is shard i.
+/// Returns the missing shards (bit i is shard i) if a write with these results may be acknowledged, and otherwise the
+/// write's error.
 fn acknowledge(profile: Profile, drives: &[DriveId], results: ShardResults) -> Result<u64> {
     let mut states: SmallVec<ShardState, 8> = SmallVec::new();
     let mut first_error = None;

@@ -86,7 +86,7 @@ impl Home {
         self.0.store.close().await;
     }
 
-    /// Closes the segments, waits for the requests in progress, and frees the files and the index.
+    /// Rejects new requests, waits for those in progress, and then closes the segments and frees the index.
     pub(super) async fn release(&self) {
         self.0.is_released.set(true);
         while self.0.executing.get() > 0 {

@@ -1,6 +1,6 @@
 //! Tracks the blobs that are being written on this core, which are said to be *in flight*. Their shards may be stored
-//! already, and a command may still commit them. So orphan garbage collection must not delete them, although no
-//! metadata refers to them yet.
+//! already, and a command may still commit them. So they must not be deleted as orphans, although no metadata refers to
+//! them yet.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

@@ -2,8 +2,8 @@
 //! the core that owns the segments of a partition.
 //!
 //! A lease may be dropped on any core, for example when a client disconnects or a message is lost. A dropped lease is
-//! pushed onto its home core's return queue. The home core drains that queue before its next operation, and once a
-//! second. So nothing leaks, and a release needs neither a message nor a wait.
+//! pushed onto its store's return queue. The home core drains that queue before it serves a request for the store, and
+//! once a second. So nothing leaks, and a release needs neither a message nor a wait.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ pub(super) enum Returned {
     Pin(Location),
 }
 
-/// One core's queue of returned leases.
+/// One store's queue of returned leases.
 pub(super) type Returns = Arc<SegQueue<Returned>>;
 
 /// Space reserved for one extent. Dropping it releases the space, unless the extent has been published.
@@ -29,7 +29,7 @@ pub(super) type Returns = Arc<SegQueue<Returned>>;
 pub struct ReservedSpace {
     /// The number of the store that contains the space.
     pub store: usize,
-    /// The reservation.
+    /// The segment, offset and length of the space.
     pub at: Reservation,
     returns: Option<Returns>,
 }

@@ -317,6 +317,8 @@ impl ClusterView {
         };
 
         let layout = self.layout();
+
+        // A size of 0 stands for any small blob.
         let layout = layout.for_blob(class, Some(0));
         let id = layout
             .place_beside(partition, profile, others, |drive| {

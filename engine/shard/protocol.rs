@@ -53,10 +53,9 @@ pub(super) enum ShardOp {
     Pin = 138,
     /// [`BlobIds`], with the data id of one blob.
     Verify = 139,
-    /// [`Shards`] in the request, [`Places`] in the response. Only for a drive that
-    /// [seeks](crate::drives::DriveStatus::seeks).
+    /// [`Shards`] in the request, [`Places`] in the response. Used only for a drive that may be a hard drive.
     Locate = 140,
-    /// [`WholeShards`]. Only for a drive that [seeks](crate::drives::DriveStatus::seeks).
+    /// [`WholeShards`]. Used only for a drive that may be a hard drive.
     ReadAll = 141,
 }
 
@@ -182,8 +181,8 @@ pub(super) struct ReadBlocks {
     #[prost(uint64, tag = "3")]
     pub(super) bytes: u64,
     // Tag 4 is reserved: it held the number of a pin.
-    /// Whether the read should yield to client reads. This is only a hint, which version 0.3 ignores, so it did not
-    /// need a new generation.
+    /// Whether the read should yield to client reads. This is only a hint, which a peer may ignore, so adding it did
+    /// not need a new generation.
     #[prost(bool, tag = "5")]
     pub(super) is_background: bool,
 }

@@ -50,7 +50,7 @@ pub enum StoreRequest {
     Publish(Vec<WrittenExtent>),
     /// Locates a shard and pins it.
     Locate {
-        /// The blob.
+        /// The id under which the shard is stored.
         data_id: DataId,
         shard: u8,
         /// What to pin.

@@ -32,7 +32,7 @@ use crate::segment::{self, Location};
 pub struct ExpectedShard {
     /// The shard's blob.
     pub blob: BlobRef,
-    /// See [`super::ShardAddress::stored_as`].
+    /// The id under which the drive stores the shard; see [`super::ShardAddress::stored_as`].
     pub stored_as: DataId,
     /// The drive's index in the blob's drive list.
     pub index: u8,
@@ -138,7 +138,7 @@ impl Drive {
     /// Returns the place of each of these shards.
     ///
     /// # Errors
-    /// Fails if the drive is missing, hung or unreachable, or if its node is overloaded or runs version 0.3.
+    /// Fails if the drive is missing, opening, hung or unreachable, or if its node is overloaded.
     pub async fn places(&self, shards: &[ExpectedShard]) -> Result<Vec<Place>> {
         let names = names_of(shards, self.id());
         let places = match self {
@@ -166,14 +166,14 @@ impl Drive {
 }
 
 impl LocalDrive {
-    /// See [`Drive::places`]. The data ids of the places are not filled in.
+    /// Returns the place of each shard, like [`Drive::places`], but without filling in the data ids.
     pub(super) async fn places(&self, shards: &[ShardName]) -> Result<Vec<Place>> {
         let all_located = self.locate_all(shards, Hold::Extents).await?;
         let place_of = |located: &Result<LocatedShard>| Place::of(located.as_ref().ok());
         Ok(all_located.iter().map(place_of).collect())
     }
 
-    /// See [`Drive::read_all`]. Each shard comes with its framed length.
+    /// Reads whole shards, like [`Drive::read_all`]. Each shard is given with its framed length.
     pub(super) async fn read_all(&self, shards: &[(ShardName, usize)]) -> Result<Buf> {
         let names: Vec<_> = shards.iter().map(|(name, _)| *name).collect();
         let all_located = self.locate_all(&names, Hold::All).await?;
@@ -382,6 +382,7 @@ impl LocalDrive {
         let len = span.range.length as usize;
         limiter.acquire(len.max(ALIGNMENT)).await;
 
+        // Charge for two buffers, because `read_span` may copy what it has read into a second one.
         let memory = self.shards.budget().background_holder();
         let read = async {
             let held = memory

@@ -124,7 +124,7 @@ impl PeerHealth {
         });
     }
 
-    /// See [`CircuitBreaker::begin_probe`].
+    /// Returns whether a probe of the peer is due; see [`CircuitBreaker::begin_probe`].
     pub(super) fn begin_probe(&self) -> bool {
         self.is_skipped() && self.update(|record| record.breaker.begin_probe(now()))
     }

@@ -83,7 +83,7 @@ pub struct BlobWriter {
     chunk_ends: usize,
     /// The shards whose writes failed while the body arrived: bit i is shard i.
     failed_shards: u64,
-    /// Protects the shards from orphan garbage collection.
+    /// Keeps the shards from being deleted as orphans.
     in_flight: Option<InFlightGuard>,
     /// Set while a buffer is being passed to the hashing service or the shards. It stays set if that fails or is
     /// cancelled: bytes are then missing, and the writer refuses to continue.

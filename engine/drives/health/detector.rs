@@ -1,9 +1,10 @@
 //! Derives a disk's state from the operation counts of each *tick* (one second). It performs no I/O, and measures time
-//! only in ticks. [The parent module](super) explains probes and trials.
+//! only in ticks. A *probe* is a periodic write to a test file, and a *trial* is a real write in each store of the
+//! drive; see [the parent module](super).
 //!
 //! | state | begins | ends |
 //! |---|---|---|
-//! | hung | an operation has stalled for [`HUNG_TICKS`], or [`BUSY_STALL_FACTOR`] times as long while busy | when it completes |
+//! | hung | an operation has stalled for [`HUNG_TICKS`] ([`BUSY_STALL_FACTOR`] times as long while busy), and a queue does not explain it | when it completes |
 //! | failing | the probe or the Raft log fails in [`FAILING_TICKS`] without a success | with a success |
 //! | failing | segment writes fail in [`FAILING_TICKS`] ticks, even if others succeed | when a trial passes, after a back-off |
 //! | failing | a segment write fails, and the trial that follows it fails too | when a trial passes, after a back-off |

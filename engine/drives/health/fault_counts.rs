@@ -89,8 +89,8 @@ impl FaultCounts {
         self.recent_corrupt_shards = 0;
     }
 
-    /// Whether a recent scrub has found the shards of a corrupting drive intact. Fixing the cause
-    /// of the corruption does not repair the shards.
+    /// Whether a recent scrub has found the shards of a corrupting drive intact. The drive may be returned to service
+    /// only then, because fixing the cause of the corruption does not repair the shards that are already damaged.
     pub fn is_found_clean(&self) -> bool {
         unix_ms().saturating_sub(self.found_clean_ms) < CLEAN_SCRUB_VALID_MS
     }

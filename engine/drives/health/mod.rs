@@ -1,8 +1,8 @@
 //! Detects when a disk hangs, fails, becomes slow or corrupts data, and when it recovers.
 //!
-//! Operations are reported with [`Disk::track`], and a periodic *probe* write checks an idle disk. Once a second, the
-//! monitor passes the counts to the [`detector`]. A disk that still completes writes is busy and not hung, however long
-//! its queue is.
+//! Operations are reported with [`Disk::track`]. A periodic *probe* writes a test file, so that an idle disk is checked
+//! too. Once a second, the monitor passes the counts to the [`detector`]. A long queue alone does not make a disk hung:
+//! an operation counts as stuck only if no synced write completes, or if later probes overtake it.
 //!
 //! A failed probe proves a fault, but a successful probe does not prove that the segment files can be written. A disk
 //! whose segment writes have failed must therefore pass a *trial*, which is a real write in each of its stores.
@@ -162,7 +162,7 @@ pub(super) struct DiskHealth {
     fault: AtomicU8,
     has_slow_probes: AtomicBool,
     has_slow_writes: AtomicBool,
-    /// See [`Verdict::is_busy`].
+    /// Whether the disk's queue explains why its operations take long ([`Verdict::is_busy`]).
     is_busy: AtomicBool,
     is_unstable: AtomicBool,
     /// Caches part of [`FaultCounts::integrity`], so that the placement of each write needs no lock.
@@ -268,7 +268,7 @@ impl Disk {
         self.health.has_slow_probes.load(Relaxed) || self.health.has_slow_writes.load(Relaxed)
     }
 
-    /// Whether the disk has hung or failed repeatedly, and is still on probation.
+    /// Whether the disk has hung or failed repeatedly, and has not worked for long enough since to be trusted again.
     pub fn is_unstable(&self) -> bool {
         self.health.is_unstable.load(Relaxed)
     }
@@ -418,7 +418,7 @@ impl Disk {
         *self.health.refusal.lock() = Some(cause);
     }
 
-    /// Returns the cause of the last [refusal](Disk::set_refusal).
+    /// Returns why the missing drive could not be reopened, as last recorded by [`Disk::set_refusal`].
     pub fn refusal(&self) -> Option<String> {
         self.health.refusal.lock().clone()
     }

@@ -71,7 +71,7 @@ impl Driver {
         }
     }
 
-    /// See [`Ring::wait`]. epoll ignores `batch`.
+    /// Waits until something completes, for at most `timeout`; see [`Ring::wait`]. epoll ignores `batch`.
     pub fn wait(
         &mut self,
         timeout: Option<Duration>,

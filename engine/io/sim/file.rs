@@ -566,7 +566,7 @@ pub fn write_path_of(_directory: &Path) -> Option<WritePath> {
     None
 }
 
-/// See [`Isolation`].
+/// Does nothing in a simulation; see [`Isolation`].
 pub fn isolate(_directory: &Path) -> Isolation {
     Isolation
 }

@@ -6,7 +6,7 @@
 //!
 //! All entries of a blob share one hash and lie in one probe run, so a single look-up by blob finds all its extents.
 //!
-//! An entry can be *marked*, which means that the metadata references its blob. Orphan garbage collection deletes the
+//! An entry can be *marked*, which means that the metadata references its blob. The orphan sweep deletes the
 //! blobs that have no marked entry.
 
 use smallvec::SmallVec;
@@ -24,7 +24,7 @@ const MARKED: u8 = 1 << 3;
 /// The key of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key {
-    /// The blob.
+    /// The blob's id.
     pub data_id: DataId,
     /// The shard of the blob.
     pub shard: u8,

@@ -395,8 +395,8 @@ impl LocalDrive {
         Ok(())
     }
 
-    /// Runs the *trials* that the drive's health monitor asks for, until the drive is missing. A trial is a test write
-    /// to each store. Call this method on only one core.
+    /// Runs the *trials* that the drive's health monitor asks for, until the drive is missing or closed. A trial is a
+    /// test write to each store. Call this method on only one core.
     pub async fn run_trials(self) {
         while !self.shared().is_gone() {
             sleep(TRIAL_CHECK_INTERVAL).await;
