@@ -96,7 +96,7 @@ impl BlockCache {
     }
 
     /// Makes the cache `bytes` smaller than its full capacity. Call it on one core.
-    pub(crate) async fn give_up(&self, bytes: u64) {
+    pub(crate) async fn shrink_by(&self, bytes: u64) {
         let section_bytes = self.full_bytes().saturating_sub(bytes) as usize / self.sections.len();
         if self.section_bytes.swap(section_bytes, Ordering::Relaxed) == section_bytes {
             return;
@@ -236,14 +236,14 @@ mod tests {
             let hits = starts.filter_map(|start| read(&cache, BLOB, start..start + 1));
             hits.count() as u64
         };
-        let give_up = |mib: u64| crate::io::block_on(cache.give_up(mib << 20)).unwrap();
+        let shrink_by = |mib: u64| crate::io::block_on(cache.shrink_by(mib << 20)).unwrap();
         fill();
-        give_up(28);
+        shrink_by(28);
         assert!((1..=BLOCKS / 2).contains(&cached()));
-        give_up(100);
+        shrink_by(100);
         fill();
         assert_eq!(cached(), 0);
-        give_up(0);
+        shrink_by(0);
         fill();
         assert_eq!(cached(), BLOCKS);
     }

@@ -309,7 +309,7 @@ impl NodeDrives {
             let allowance = self.index_allowance.load(Ordering::Relaxed);
             let excess = self.index_bytes().saturating_sub(allowance);
             if let Some(cache) = self.block_cache.get() {
-                cache.give_up(excess).await;
+                cache.shrink_by(excess).await;
             }
         }
     }
@@ -492,7 +492,7 @@ impl NodeDrives {
             is_slow: disk.is_slow(),
             is_unstable: disk.is_unstable(),
             is_corrupting: disk.is_corrupting(),
-            seeks: !disk.is_solid_state(),
+            may_be_hdd: !disk.is_solid_state(),
             lacks_metadata_space: self.system.lacks_metadata_space(),
         }
     }

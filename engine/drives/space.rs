@@ -77,7 +77,7 @@ pub struct Disk {
 /// Bytes that a file is about to grow by. [`Claim::settle`] it once the file has grown or has failed to grow.
 #[derive(Debug)]
 pub struct Claim {
-    space: Arc<Disk>,
+    disk: Arc<Disk>,
     bytes: u64,
 }
 
@@ -136,7 +136,7 @@ impl Disk {
 
         let already_claimed = self.claimed.fetch_add(bytes, Ordering::AcqRel);
         let claim = Claim {
-            space: self.clone(),
+            disk: self.clone(),
             bytes,
         };
 
@@ -351,13 +351,13 @@ impl Disk {
 impl Claim {
     /// Measures the free space again, so that it reflects the growth, and then releases the claim.
     pub async fn settle(self) {
-        self.space.measure().await;
+        self.disk.measure().await;
     }
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        self.space.claimed.fetch_sub(self.bytes, Ordering::AcqRel);
+        self.disk.claimed.fetch_sub(self.bytes, Ordering::AcqRel);
     }
 }
 

@@ -27,7 +27,7 @@ use crate::io::ALIGNMENT;
 /// The flag in the fourth entry of a drive that is opening.
 const OPENING: u8 = 1 << 1;
 /// The flag in the fourth entry of a drive that may be a hard drive.
-const SEEKS: u8 = 1;
+const MAY_BE_HDD: u8 = 1;
 /// The flag in the fourth entry of a drive whose node is short of space for metadata. Version 0.4 neither sends nor
 /// reads it.
 const LACKS_METADATA_SPACE: u8 = 1 << 2;
@@ -58,7 +58,7 @@ pub struct DriveStatus {
     /// Whether the drive keeps corrupting shards.
     pub is_corrupting: bool,
     /// Whether the drive may be a hard drive: it is not known to be an SSD.
-    pub seeks: bool,
+    pub may_be_hdd: bool,
     /// Whether the disk of its node's data directory is too full for more metadata.
     pub lacks_metadata_space: bool,
 }
@@ -74,11 +74,11 @@ impl DriveStatus {
 
     /// Whether reads use the drive only if the other drives are not enough.
     pub(crate) fn is_avoided(self) -> bool {
-        self.fault.is_some() || self.is_opening || self.is_limping() || self.is_corrupting
+        self.fault.is_some() || self.is_opening || self.is_slow_or_unstable() || self.is_corrupting
     }
 
     /// Whether the drive is slow or unstable, so that writes should prefer other drives.
-    pub fn is_limping(self) -> bool {
+    pub fn is_slow_or_unstable(self) -> bool {
         self.is_slow || self.is_unstable
     }
 
@@ -107,7 +107,7 @@ impl DriveStatus {
                 room_bytes: Some(0),
                 repair_room_bytes: Some(0),
                 is_slow: true,
-                seeks: false,
+                may_be_hdd: false,
                 lacks_metadata_space: false,
                 ..self
             };
@@ -125,7 +125,7 @@ impl DriveStatus {
             | (u8::from(self.has_repair_room) << 5)
             | (u8::from(self.is_unstable) << 6)
             | (u8::from(self.is_corrupting) << 7);
-        let more_flags = (u8::from(self.seeks) * SEEKS)
+        let more_flags = (u8::from(self.may_be_hdd) * MAY_BE_HDD)
             | (u8::from(self.lacks_metadata_space) * LACKS_METADATA_SPACE);
 
         let values = [
@@ -174,7 +174,7 @@ impl DriveStatus {
             is_corrupting: has_flag(7),
             room_bytes,
             repair_room_bytes,
-            seeks: more_flags & SEEKS != 0,
+            may_be_hdd: more_flags & MAY_BE_HDD != 0,
             lacks_metadata_space: more_flags & LACKS_METADATA_SPACE != 0,
         }
     }
@@ -253,8 +253,8 @@ mod tests {
     fn a_drive_seeks_only_if_its_node_says_so() {
         let of_version_0_3 = [1, 0, 2, 1, 0, 9, 1, 0, 9];
         let mut status = DriveStatus::in_report(&of_version_0_3, 1);
-        assert!(!status.seeks);
-        status.seeks = true;
+        assert!(!status.may_be_hdd);
+        status.may_be_hdd = true;
         let mut report = Vec::new();
         status.append_to(&mut report, 1);
         assert_eq!(report, [&of_version_0_3[..], &[1, 0, 1]].concat());

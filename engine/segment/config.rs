@@ -32,7 +32,7 @@ impl Default for Sizes {
 #[derive(Debug, Clone)]
 pub struct Config {
     /// The drive's directory, which contains the store's own directory.
-    pub data_dir: PathBuf,
+    pub drive_dir: PathBuf,
     /// Free-space accounting for the directory's file system, shared by all cores.
     pub disk: Arc<Disk>,
     /// The drive's open segment files, shared by all cores.
@@ -58,7 +58,7 @@ impl Config {
     /// Creates the default configuration ([`crate::limits`]) for `core` in the `data` directory of `disk`.
     pub fn new(disk: &Arc<Disk>, core: usize) -> Config {
         Config {
-            data_dir: disk.path().to_owned(),
+            drive_dir: disk.path().to_owned(),
             disk: disk.clone(),
             open_files: Arc::default(),
             core,

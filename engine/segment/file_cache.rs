@@ -19,21 +19,21 @@ use crate::io::{self, File};
 /// Opens the segment files of a drive. Ids are never reused, so a handle never shows another segment's bytes to a
 /// reader that holds a pin.
 pub struct Files {
-    data_dir: PathBuf,
+    drive_dir: PathBuf,
     open: Arc<OpenFiles>,
     is_closed: Cell<bool>,
 }
 
 impl Files {
     /// Gives access to a drive's directory, with a table of open files that is not shared.
-    pub fn new(data_dir: impl Into<PathBuf>) -> Files {
-        Files::sharing(data_dir, Arc::default())
+    pub fn new(drive_dir: impl Into<PathBuf>) -> Files {
+        Files::sharing(drive_dir, Arc::default())
     }
 
     /// Gives access to a drive's directory, whose files are kept in `open`.
-    pub fn sharing(data_dir: impl Into<PathBuf>, open: Arc<OpenFiles>) -> Files {
+    pub fn sharing(drive_dir: impl Into<PathBuf>, open: Arc<OpenFiles>) -> Files {
         Files {
-            data_dir: data_dir.into(),
+            drive_dir: drive_dir.into(),
             open,
             is_closed: Cell::new(false),
         }
@@ -53,7 +53,7 @@ impl Files {
             return Ok(file);
         }
 
-        let path = segment_path(&self.data_dir, core, class, segment);
+        let path = segment_path(&self.drive_dir, core, class, segment);
         let file = File::open(&path)
             .await
             .map_err(|error| Error::io_during(IoOperation::OpenSegment, &error))?;

@@ -26,17 +26,17 @@ const PREFIXES: [(FileRole, &str); 4] = [
 ];
 
 /// Returns the directory of the store with the number `core`.
-pub fn core_dir(data_dir: &Path, core: usize) -> PathBuf {
-    data_dir.join(format!("core-{core:02}"))
+pub fn core_dir(drive_dir: &Path, core: usize) -> PathBuf {
+    drive_dir.join(format!("core-{core:02}"))
 }
 
 /// Returns the path of a segment.
-pub fn segment_path(data_dir: &Path, core: usize, class: SegmentClass, segment: u32) -> PathBuf {
+pub fn segment_path(drive_dir: &Path, core: usize, class: SegmentClass, segment: u32) -> PathBuf {
     let role = match class {
         SegmentClass::Log => FileRole::Log,
         SegmentClass::Extent => FileRole::Extent,
     };
-    core_dir(data_dir, core).join(file_name(role, segment))
+    core_dir(drive_dir, core).join(file_name(role, segment))
 }
 
 pub(super) fn file_name(role: FileRole, segment: u32) -> String {

@@ -85,7 +85,7 @@ fn ignore_read_only_error(result: std::io::Result<()>) -> Result<()> {
 /// Opens a store's directory, creating it if necessary. Returns the parts of the store and the segment to append to.
 pub(super) async fn open(config: Config) -> Result<(Rc<Parts>, Option<ActiveSegment>)> {
     config.disk.note_opening_step();
-    let dir = core_dir(&config.data_dir, config.core);
+    let dir = core_dir(&config.drive_dir, config.core);
     let mut files: BTreeMap<FileRole, Vec<u32>> = BTreeMap::new();
     let paths = io::list_or_create_dir(&dir)
         .await

@@ -61,7 +61,7 @@ impl SharedStore {
         counters.damaged = report.damaged;
 
         SharedStore {
-            files: Files::sharing(config.data_dir.clone(), config.open_files.clone()),
+            files: Files::sharing(config.drive_dir.clone(), config.open_files.clone()),
             config,
             dir,
             next_id: Cell::new(next_id),
@@ -132,7 +132,7 @@ impl SharedStore {
 
     /// Returns the path of one of this store's segments.
     pub(super) fn segment_path(&self, class: SegmentClass, id: u32) -> PathBuf {
-        segment_path(&self.config.data_dir, self.config.core, class, id)
+        segment_path(&self.config.drive_dir, self.config.core, class, id)
     }
 
     /// Returns the handle of one of this store's segments.

@@ -116,16 +116,16 @@ impl RemoteDrive {
 
     /// Whether the node is down or skipped, or the drive is faulty, opening, slow, unstable or corrupting.
     pub(super) fn is_avoided(&self) -> bool {
-        self.links.is_skipped(self.id.node()) || self.is_down_or_faulty()
+        self.links.is_skipped(self.id.node()) || self.is_down_or_drive_avoided()
     }
 
     /// Whether the node reports that the drive may be a hard drive; false if the node is unreachable.
-    pub(super) fn seeks(&self) -> bool {
+    pub(super) fn may_be_hdd(&self) -> bool {
         self.link()
-            .is_ok_and(|link| link.drive_status(self.id.number()).seeks)
+            .is_ok_and(|link| link.drive_status(self.id.number()).may_be_hdd)
     }
 
-    fn is_down_or_faulty(&self) -> bool {
+    fn is_down_or_drive_avoided(&self) -> bool {
         self.links
             .link(self.id.node())
             .is_none_or(|link| link.drive_status(self.id.number()).is_avoided())
@@ -135,7 +135,7 @@ impl RemoteDrive {
     /// node is skipped.
     fn should_abort_write(&self) -> bool {
         if self.is_last_resort {
-            self.is_down_or_faulty()
+            self.is_down_or_drive_avoided()
         } else {
             self.is_avoided()
         }

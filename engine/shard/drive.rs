@@ -106,10 +106,10 @@ impl Drive {
     }
 
     /// Whether the drive may be a hard drive: it is not known to be an SSD. False if its node is unreachable.
-    pub fn seeks(&self) -> bool {
+    pub fn may_be_hdd(&self) -> bool {
         match self {
             Drive::Local(drive) => !drive.disk().is_solid_state(),
-            Drive::Remote(drive) => drive.seeks(),
+            Drive::Remote(drive) => drive.may_be_hdd(),
         }
     }
 

@@ -27,7 +27,7 @@ pub struct Durable {
     placement: Placement,
     blob: BlobRef,
     drives: DriveIds,
-    is_kept: bool,
+    deletes_on_drop: bool,
     /// Marks the blob as [in flight](super::in_flight), so that its shards are not deleted as orphans.
     in_flight: Option<InFlightGuard>,
 }
@@ -68,7 +68,7 @@ impl Durable {
             drives: placement.drive_ids(blob.profile),
             placement,
             blob,
-            is_kept: false,
+            deletes_on_drop: true,
             in_flight,
         }
     }
@@ -106,12 +106,12 @@ impl Durable {
 
     /// Disables deletion on drop: from now on a record may reference the blob.
     pub fn keep(&mut self) {
-        self.is_kept = true;
+        self.deletes_on_drop = false;
     }
 
     /// Keeps the blob and leaves it in flight permanently, because the outcome of its commit will never be known.
     pub fn mark_outcome_unknown(mut self) {
-        self.is_kept = true;
+        self.deletes_on_drop = false;
         if let Some(guard) = self.in_flight.take() {
             guard.keep();
         }
@@ -120,7 +120,7 @@ impl Durable {
     /// Keeps the blob, and makes the drives of this node look for orphans, because a record may or may not refer to the
     /// blob.
     pub fn note_possible_orphans(mut self) {
-        self.is_kept = true;
+        self.deletes_on_drop = false;
         for drive in self.placement.used_drives(self.blob.profile) {
             if let Drive::Local(drive) = drive {
                 drive.disk().note_orphans();
@@ -130,14 +130,14 @@ impl Durable {
 
     /// Deletes the blob, even if it was kept: no record references it or ever will.
     pub async fn discard(mut self) {
-        self.is_kept = true;
+        self.deletes_on_drop = false;
         delete(&self.placement, self.blob).await;
     }
 }
 
 impl Drop for Durable {
     fn drop(&mut self) {
-        if !self.is_kept {
+        if self.deletes_on_drop {
             crate::reach!("stored-blob-dropped");
             let placement = self.placement.clone();
             let blob = self.blob;
@@ -185,14 +185,14 @@ impl Placement {
     pub async fn store(self, blob: SmallBlob) -> Result<Durable> {
         // Write in a task of its own, which continues if the caller stops waiting. The `Durable` is then dropped, and
         // deletes the blob.
-        let (sender, stored) = oneshot();
+        let (sender, receiver) = oneshot();
         io::spawn(async move {
-            let guard = self.track_in_flight(blob.header.data_id);
-            let mut stored = Durable::new(self, blob.blob_ref(), guard);
-            let result = stored.store_copies(blob).await;
-            sender.send(result.map(|()| stored));
+            let in_flight = self.track_in_flight(blob.header.data_id);
+            let mut durable = Durable::new(self, blob.blob_ref(), in_flight);
+            let result = durable.store_copies(blob).await;
+            sender.send(result.map(|()| durable));
         });
-        stored.await.map_err(|_| Error::Closed)?
+        receiver.await.map_err(|_| Error::Closed)?
     }
 }
 
@@ -221,14 +221,18 @@ impl Durable {
             }
         }
 
-        self.set_missing(acknowledge(profile, &self.drives, results)?);
+        self.set_missing(missing_shards_if_acceptable(
+            profile,
+            &self.drives,
+            results,
+        )?);
         Ok(())
     }
 
     /// Writes each failed copy to another drive, if one is available.
-    async fn store_elsewhere(&mut self, blob: &SmallShard, results: &mut ShardResults) {
-        for copy in 0..results.len() {
-            if results[copy].is_ok() {
+    async fn store_elsewhere(&mut self, copy: &SmallShard, results: &mut ShardResults) {
+        for index in 0..results.len() {
+            if results[index].is_ok() {
                 continue;
             }
 
@@ -246,9 +250,9 @@ impl Durable {
             };
 
             crate::reach!("copy-written-to-another-drive");
-            self.drives[copy] = drive.id();
-            results[copy] = drive.store(blob.clone()).await;
-            if let Err(error) = &results[copy] {
+            self.drives[index] = drive.id();
+            results[index] = drive.store(copy.clone()).await;
+            if let Err(error) = &results[index] {
                 log_failed_shard(error);
                 self.placement.note_failure(drive.id(), error);
             }
@@ -279,14 +283,14 @@ pub(crate) fn log_failed_shard(error: &Error) {
 ///
 /// # Errors
 /// If too few shards are durable, returns the error of the first shard that failed, or else [`Error::Busy`].
-pub(crate) async fn enough_durable(
+pub(crate) async fn wait_until_durable(
     placement: &Placement,
     blob: BlobRef,
     writes: ShardWrites,
 ) -> Result<u64> {
     match join_shards(placement, blob, writes).await {
         Joined::All(results) => {
-            acknowledge(blob.profile, &placement.drive_ids(blob.profile), results)
+            missing_shards_if_acceptable(blob.profile, &placement.drive_ids(blob.profile), results)
         }
         Joined::Early { missing } => Ok(missing),
     }
@@ -442,7 +446,7 @@ impl ShardWrites {
 
     /// Whether the blob may be committed with the shards that are durable now. Returns false if a write has failed,
     /// because the caller must handle the failure first.
-    fn suffice(&self, cluster: &ClusterView, profile: Profile, drives: &[DriveId]) -> bool {
+    fn are_sufficient(&self, cluster: &ClusterView, profile: Profile, drives: &[DriveId]) -> bool {
         let has_failure = self
             .0
             .iter()
@@ -459,7 +463,7 @@ impl ShardWrites {
         let drives = placement.drive_ids(blob.profile);
 
         let began = io::now();
-        while self.is_pending() && !self.suffice(cluster, blob.profile, &drives) {
+        while self.is_pending() && !self.are_sufficient(cluster, blob.profile, &drives) {
             self.wait_for_next().await;
         }
         if !self.is_pending() {
@@ -468,7 +472,7 @@ impl ShardWrites {
 
         let grace = grace_period(began.elapsed(), blob.size);
         let have_all_ended = io::timeout(grace, self.wait_for_all()).await.is_ok();
-        if have_all_ended || !self.suffice(cluster, blob.profile, &drives) {
+        if have_all_ended || !self.are_sufficient(cluster, blob.profile, &drives) {
             return None;
         }
 
@@ -518,7 +522,11 @@ async fn join_shards(placement: &Placement, blob: BlobRef, mut writes: ShardWrit
 
 /// Returns the missing shards (bit i is shard i) if a write with these results may be acknowledged, and otherwise the
 /// write's error.
-fn acknowledge(profile: Profile, drives: &[DriveId], results: ShardResults) -> Result<u64> {
+fn missing_shards_if_acceptable(
+    profile: Profile,
+    drives: &[DriveId],
+    results: ShardResults,
+) -> Result<u64> {
     let mut states: SmallVec<ShardState, 8> = SmallVec::new();
     let mut first_error = None;
     for error in results.into_iter().map(Result::err) {

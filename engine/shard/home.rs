@@ -211,7 +211,7 @@ impl Home {
             StoreRequest::TryWrite => store.try_write().await.map(|()| StoreReply::Done),
             StoreRequest::Unmarked => Ok(StoreReply::Blobs(store.unmarked().await)),
             StoreRequest::CountUnmarked => Ok(StoreReply::Count(store.count_unmarked().await)),
-            StoreRequest::Withhold(withheld) => {
+            StoreRequest::EndWithholding(withheld) => {
                 if !withheld.extents {
                     store.end_withholding();
                 }

@@ -51,7 +51,7 @@ pub use drive::{Drive, Holder};
 pub(crate) use drive::{ShardReader, ShardWriter};
 pub use durable::{Claim, Durable};
 pub(crate) use durable::{
-    ShardWrites, UploadProgress, enough_durable, failure_of_shard, log_failed_shard,
+    ShardWrites, UploadProgress, failure_of_shard, log_failed_shard, wait_until_durable,
 };
 pub use home::Home;
 pub use in_flight::InFlightGuard;

@@ -311,9 +311,9 @@ impl ClusterView {
         tried: &[DriveId],
     ) -> Option<Drive> {
         let writable = |drive| !tried.contains(&drive) && self.condition(drive) == Condition::Up;
-        let is_sound = |drive| {
+        let is_responsive = |drive| {
             self.drive_status(drive)
-                .is_some_and(|status| !status.is_limping())
+                .is_some_and(|status| !status.is_slow_or_unstable())
         };
 
         let layout = self.layout();
@@ -322,7 +322,7 @@ impl ClusterView {
         let layout = layout.for_blob(class, Some(0));
         let id = layout
             .place_beside(partition, profile, others, |drive| {
-                writable(drive) && is_sound(drive)
+                writable(drive) && is_responsive(drive)
             })
             .or_else(|| layout.place_beside(partition, profile, others, writable))?;
         Some(self.drive(id))
@@ -392,8 +392,9 @@ impl NewBlob<'_> {
         // ever breaks during its write.
         let is_streamed = self.size.is_none_or(|size| size > SMALL_BLOB_BYTES as u64);
         let recently_failed = self.cluster.0.local.node_drives().recent_errors.drives();
-        let is_doubtful =
-            |drive, status: DriveStatus| status.is_limping() || recently_failed.contains(&drive);
+        let is_doubtful = |drive, status: DriveStatus| {
+            status.is_slow_or_unstable() || recently_failed.contains(&drive)
+        };
 
         let saw_doubtful = Cell::new(false);
         let is_preferred = |drive: DriveId, status: DriveStatus| {
@@ -452,7 +453,9 @@ impl NewBlob<'_> {
         let statuses = drives
             .iter()
             .filter_map(|drive| self.cluster.drive_status(drive.id));
-        let limping = statuses.filter(|status| status.is_limping()).count();
+        let limping = statuses
+            .filter(|status| status.is_slow_or_unstable())
+            .count();
         let are_few = limping * LIMPING_SHARE <= drives.len();
         last_count.set(Some((now(), are_few)));
         are_few

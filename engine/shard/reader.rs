@@ -76,7 +76,7 @@ pub(crate) struct LocalReader {
     located: RefCell<Option<Rc<LocatedShard>>>,
     /// The location, as given by the index, at which the last read failed. The record has either moved since or is
     /// corrupt.
-    not_found_at: Cell<Option<Location>>,
+    failed_location: Cell<Option<Location>>,
 }
 
 impl LocalReader {
@@ -94,7 +94,7 @@ impl LocalReader {
             source: IoSource::Reads,
             hold,
             located,
-            not_found_at: Cell::default(),
+            failed_location: Cell::default(),
         }
     }
 
@@ -174,7 +174,7 @@ impl LocalReader {
             return false;
         };
         let location = stale.locations.first().copied();
-        if location.is_none() || location == self.not_found_at.get() {
+        if location.is_none() || location == self.failed_location.get() {
             self.located.replace(Some(stale));
             return false;
         }
@@ -186,7 +186,7 @@ impl LocalReader {
         for stale_location in &stale.locations {
             files.forget(stale.store, stale_location.class, stale_location.segment);
         }
-        self.not_found_at.set(location);
+        self.failed_location.set(location);
         true
     }
 }

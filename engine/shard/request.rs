@@ -76,7 +76,7 @@ pub enum StoreRequest {
     /// Counts the shards that are not marked.
     CountUnmarked,
     /// Releases the space that the store withheld at startup, except the kinds that are set.
-    Withhold(Withheld),
+    EndWithholding(Withheld),
     /// Tests whether the store can be written.
     TryWrite,
     /// Looks for segment files that were removed or replaced.

@@ -61,7 +61,10 @@ pub fn batch_bytes(profile: Profile) -> u64 {
 pub fn hard_drive_source(holders: &[Holder], profile: Profile, index: u8) -> Option<DriveId> {
     let drives =
         needed_sources(holders, profile, index).map(|source| &holders[usize::from(source)].drive);
-    drives.filter(|drive| drive.seeks()).map(Drive::id).min()
+    drives
+        .filter(|drive| drive.may_be_hdd())
+        .map(Drive::id)
+        .min()
 }
 
 /// Returns the indices of the shards that a move reads if no read fails.
@@ -122,7 +125,7 @@ pub async fn prefetch(store: &ShardStore, moves: &[Move]) -> Result<Vec<Prefetch
     for (position, planned) in moves.iter().enumerate() {
         for (drive, shard) in planned
             .sources()
-            .filter(|(drive, shard)| drive.seeks() && shard.bytes() > 0)
+            .filter(|(drive, shard)| drive.may_be_hdd() && shard.bytes() > 0)
         {
             let (_, shards, positions) = by_drive
                 .entry(drive.id())

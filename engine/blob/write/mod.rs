@@ -56,7 +56,7 @@ use crate::placement::ack::write_quorum;
 use crate::placement::{DriveIds, Partition, Profile};
 use crate::shard::{
     BlobRef, Blocks, Claim, Durable, InFlightGuard, Placement, ShardStore, ShardWriter,
-    ShardWrites, SmallBlob, UploadProgress, enough_durable, failure_of_shard, log_failed_shard,
+    ShardWrites, SmallBlob, UploadProgress, failure_of_shard, log_failed_shard, wait_until_durable,
 };
 
 /// Writes one blob as its bytes arrive.
@@ -821,7 +821,8 @@ impl BlobWriter {
                     shard.finish(blob).await
                 }
             });
-            let durable = enough_durable(&self.placement, blob_ref, ShardWrites::new(writes)).await;
+            let durable =
+                wait_until_durable(&self.placement, blob_ref, ShardWrites::new(writes)).await;
 
             // The sync has finished, so hash the last blocks now instead of waiting to batch them with other streams.
             if let Some(flush_handle) = flush_handle {

@@ -9,7 +9,7 @@ use super::{BlobWriter, Filling};
 use crate::error::{Error, Result};
 use crate::hash::{BodyHash, Digests, Ranges};
 use crate::limits::BLOCK_BYTES;
-use crate::shard::{Blocks, ShardWrites, SmallShard, enough_durable};
+use crate::shard::{Blocks, ShardWrites, SmallShard, wait_until_durable};
 
 impl BlobWriter {
     /// Whether the complete blob has small shards and is still entirely in the buffer. If the upload stalled, memory
@@ -83,7 +83,7 @@ impl BlobWriter {
         });
 
         let writes = ShardWrites::new(writes);
-        let missing = enough_durable(&self.placement, blob_ref, writes).await?;
+        let missing = wait_until_durable(&self.placement, blob_ref, writes).await?;
         Ok((missing, digests))
     }
 }

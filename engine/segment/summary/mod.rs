@@ -71,7 +71,7 @@ impl<'a> SummaryReader<'a> {
         let listing = if spans.is_empty() {
             Listing::new()
         } else {
-            list_segments(&core_dir(&config.data_dir, config.core)).await?
+            list_segments(&core_dir(&config.drive_dir, config.core)).await?
         };
 
         let mut reader = SummaryReader {
@@ -333,7 +333,7 @@ fn total_bytes(copies: &[LogSummary]) -> u64 {
 }
 
 async fn read_or_warn(config: &Config, span: Span) -> Option<Vec<LogSummary>> {
-    let path = core_dir(&config.data_dir, config.core).join(span.file_name());
+    let path = core_dir(&config.drive_dir, config.core).join(span.file_name());
     let read = timeout(DISK_TIMEOUT, read_summary(config, &path, span)).await;
     match read.unwrap_or(Err(Error::DiskStalled)) {
         Ok(copies) => Some(copies),

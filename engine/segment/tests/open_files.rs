@@ -52,7 +52,7 @@ fn path_of(store: &Store, n: u64) -> PathBuf {
     let location = store.locate(id(n), 0).expect("is stored")[0];
     let config = &store.shared().config;
     segment_path(
-        &config.data_dir,
+        &config.drive_dir,
         config.core,
         location.class,
         location.segment,

@@ -378,7 +378,7 @@ impl LocalDrive {
     pub async fn end_withholding(&self, kept: Withheld) -> Result<bool> {
         let mut withholds = false;
         for store in self.stores() {
-            let reply = self.call(store, StoreRequest::Withhold(kept)).await?;
+            let reply = self.call(store, StoreRequest::EndWithholding(kept)).await?;
             withholds |= matches!(reply, StoreReply::Withholds(true));
         }
         Ok(withholds)

@@ -341,7 +341,9 @@ impl Job for Repair {
         let topology = cluster.topology();
         let version = metadata.census().versions().groups;
         let drives = topology.layout.drives().iter().map(|drive| drive.id);
-        let hard_drives = drives.filter(|id| cluster.drive(*id).seeks()).collect();
+        let hard_drives = drives
+            .filter(|id| cluster.drive(*id).may_be_hdd())
+            .collect();
         if self.topology.as_ref() != Some(&topology) || self.hard_drives != hard_drives {
             self.topology = Some(topology.clone());
             self.hard_drives = hard_drives;
@@ -417,7 +419,8 @@ impl Repairer {
             .filter_map(|drive| self.context.cluster.drive_status(*drive));
         let (reason, margin) = step.priority();
         Urgency {
-            is_low_priority: reason != Reason::Repair || statuses.any(|status| status.is_limping()),
+            is_low_priority: reason != Reason::Repair
+                || statuses.any(|status| status.is_slow_or_unstable()),
             reason,
             is_unreadable: margin < 0,
             margin,
