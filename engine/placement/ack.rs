@@ -1,7 +1,8 @@
 //! Decides whether enough shards of a write are durable to acknowledge it. Does no I/O.
 //!
-//! At least k+1 shards must be durable (all k if there is no parity), so that losing any one node loses no data.
-//! Missing shards are listed in the blob's record, and repaired later.
+//! At least k+1 shards must be durable (all k if there is no parity), so that losing any one shard loses no data. A
+//! node may hold several shards, so a write with missing shards must also pass [`survives_node_loss`]. Missing shards
+//! are listed in the blob's record, and repaired later.
 
 use crate::placement::{DriveId, Profile};
 

@@ -7,7 +7,7 @@
 //! Guarantees:
 //! - A reader returns the bytes that were written, or an error.
 //! - Extents are pinned while they are read, so a concurrent delete cannot free them.
-//! - Memory per request is bounded, and none is held after [`BlobReader::release`].
+//! - Memory per request is bounded, and [`BlobReader::release`] frees all of it if the shards can be pinned.
 //!
 //! The caller chooses the object version, and repair replaces damaged shards. [`crate::blob`] defines the terms.
 
@@ -107,6 +107,7 @@ impl Encryption {
             Encryption::AsStored(key) => {
                 let Content { payload, tag } = verify_block(framed, block_id)?;
                 if let Some(key) = key {
+                    // Decrypt a copy, only to verify the tag.
                     key.decrypt(block, &mut payload.to_vec(), &tag.ok_or(corrupt)?)?;
                 }
                 Ok((payload.len(), tag))
@@ -264,8 +265,9 @@ impl BlobReader {
         };
     }
 
-    /// Releases all memory. Unconsumed bytes are read again when needed, even if the blob is deleted meanwhile. If a
-    /// blob of one piece has already been deleted, the piece stays in memory, because it could not be read again.
+    /// Pins the shards and releases all memory. Unconsumed bytes are read again when needed, even if the blob is
+    /// deleted meanwhile. If the shards cannot be pinned, for example because the blob is already deleted, the memory
+    /// is kept, because its bytes might not be readable again.
     pub async fn release(&mut self) {
         if !self.source.pin().await {
             crate::reach!("read-buffer-kept");

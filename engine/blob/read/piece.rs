@@ -69,9 +69,9 @@ pub(super) struct Piece {
     /// The position of each block.
     pub(super) slots: SmallVec<Slot, 1>,
     pub(super) held: BudgetPermit,
-    /// The shards that delivered blocks (`delivered`), and the shards that were reported missing or corrupt
-    /// (`missing`). Both sets are empty if the piece was read from a single shard.
+    /// The shards that delivered blocks; empty if the piece was read from a single shard.
     pub(super) delivered: ShardSet,
+    /// The shards that were reported missing or corrupt; empty if the piece was read from a single shard.
     pub(super) missing: ShardSet,
 }
 

@@ -170,8 +170,8 @@ fn working_bytes(blob: &BlobRef, shard_bytes: usize) -> usize {
     framed_len(blob.size) as usize + 2 * shard_bytes
 }
 
-/// The number of stripes that are read and written at a time. It is a power of two, so that no step crosses an extent
-/// boundary.
+/// The number of stripes that are read and written at a time. A step may read k shards, so it is shorter if k exceeds
+/// 4. The number is a power of two, so that no step crosses an extent boundary.
 fn stripes_per_step(profile: Profile) -> usize {
     let k = usize::from(profile.k);
     (REBUILD_BLOCKS / k.div_ceil(4).next_power_of_two()).max(1)
@@ -213,8 +213,9 @@ async fn write_extents(
             let range = next_stripe..stripes.min(next_stripe + stripes_per_step);
             let len = (range.end - range.start) as usize * BLOCK_BYTES;
 
-            // Wait for memory only if no read is in flight, because waiting while holding memory could deadlock. Read
-            // ahead only while memory is plentiful, because clients have priority.
+            // A step needs memory for k source shards and for the new one. Wait for that memory only if no read is in
+            // flight, because waiting while holding memory could deadlock. Read ahead only while memory is plentiful,
+            // because clients have priority.
             let mut held = if sources.prefetched.has_memory() {
                 None
             } else if reads.is_empty() {
@@ -248,6 +249,7 @@ async fn write_extents(
         };
         let blocks = read.await.unwrap_or(Err(Error::Closed))?;
         if next_stripe == stripes && reads.is_empty() {
+            // This was the last read, so release the permit and let the next rebuild begin to read.
             sources.turn.take();
         }
 

@@ -5,8 +5,8 @@
 //! an encrypted blob are encrypted, and get their trailers, only just before they leave the buffer.
 //!
 //! A full buffer goes to the shard writers, which keep several writes in flight. There are two exceptions. A small blob
-//! is returned framed, to be stored together with the command that commits it. Small shards are sent to their drives'
-//! logs, in one message each.
+//! is returned framed, and is stored just before it is committed. Small shards are sent to their drives' logs, in one
+//! message each.
 //!
 //! Guarantees:
 //! - Memory per request is bounded at any blob size ([`crate::limits`]).
@@ -113,7 +113,7 @@ struct Filling {
 
 /// A blob whose bytes have all arrived.
 pub enum Finished {
-    /// A small blob, framed but not yet stored. It is sent together with the command that commits it.
+    /// A small blob, framed but not yet stored. It is stored just before it is committed.
     Small {
         /// The blob's header and blocks.
         blob: SmallBlob,
@@ -815,6 +815,8 @@ impl BlobWriter {
                 let has_failed = self.has_failed(index);
                 async move {
                     if has_failed {
+                        // The real error has been logged already. This one is neither logged nor held against the
+                        // drive.
                         return Err(Error::Unreachable);
                     }
                     shard.flush().await?;
