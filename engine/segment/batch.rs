@@ -187,6 +187,7 @@ impl Batch {
         );
 
         for (index, &start) in self.records.iter().enumerate() {
+            // Only the first record carries the length of the batch.
             let length = if index == 0 { bytes } else { 0 };
             RecordHeader::put_in_batch(&mut self.buf[start as usize..], salt, number, length);
         }

@@ -190,6 +190,8 @@ impl Compactor {
         Ok(())
     }
 
+    /// Returns the file to read the records from. For a [vanished](super::vanished) segment, that is the handle that is
+    /// still open, because the path no longer leads to the segment.
     async fn file_to_rewrite(&self, id: u32) -> Result<Arc<File>> {
         if let Some(file) = self.watch.unsaved_file(id) {
             return Ok(file);

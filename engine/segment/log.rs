@@ -330,6 +330,7 @@ impl LogWriter {
             self.seal_in_background(full).await;
         }
 
+        // The two extra pages are the segment's header and its trailer.
         let needed_bytes =
             batch.bytes() + io::align_up(batch.footer_bytes()) + 2 * PAGE_BYTES as u64;
         let min_bytes = needed_bytes.min(shared.config.sizes.log_segment_bytes);
@@ -458,7 +459,8 @@ fn written_bytes(active: &Option<ActiveSegment>, location: BatchLocation) -> u64
         .map_or(0, |active| active.tail - location.offset)
 }
 
-/// Writes and syncs the footer of a segment. For `last_batch`, see [`FooterTrailer::last_batch`].
+/// Writes and syncs the footer of a segment. `last_batch` is the number of the last batch if the next startup may
+/// continue the segment, and otherwise 0 ([`FooterTrailer::last_batch`]).
 async fn write_footer(full: &ActiveSegment, last_batch: u32) -> std::io::Result<()> {
     let encoded = encode_entries(&full.entries);
     let mut offset = full.tail;

@@ -425,6 +425,7 @@ impl Replay<'_> {
                 must_seal: loaded.footer_torn || loaded.salvaged,
             });
         } else if stage == Stage::Sealed && segment.batch > 0 {
+            // Only the footer of a clean shutdown records the number of the last batch.
             self.closed = Some(segment);
         }
         io::yield_if_needed().await;

@@ -89,6 +89,7 @@ impl ReadBack {
         debug_assert!(self.newest.get() <= Some(record));
         self.newest.set(Some(record));
 
+        // The list is empty only until the first record. After that, each check leaves the newest record in it.
         let mut unchecked = self.unchecked.borrow_mut();
         if matches!(entry.kind, EntryKind::Publish(_)) || unchecked.is_empty() {
             unchecked.push(record);

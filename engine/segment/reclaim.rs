@@ -272,7 +272,7 @@ impl SpaceReclaimer {
     }
 
     /// Copies the records of one vanished log segment. The result is also `Ok` if the segment cannot be rescued yet. It
-    /// then stays among the unsaved segments.
+    /// then stays *unsaved*, and a later pass tries again.
     async fn rescue(&self, id: u32) -> Result<()> {
         // Write nothing to a missing drive, whose path may lead to another drive's files by now.
         if self.shared.config.disk.missing_cause().is_some() {
