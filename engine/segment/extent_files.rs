@@ -158,7 +158,7 @@ impl ExtentFiles {
         // The file's name must be durable before any publish record refers to the segment.
         io::sync_dir(&shared.dir)
             .await
-            .map_err(|error| Error::io("sync a data directory", &error))?;
+            .map_err(|error| Error::io("sync a directory of segments", &error))?;
 
         shared.state_mut().extents.add_segment(id, 0);
         let file = Arc::new(file);

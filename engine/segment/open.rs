@@ -70,7 +70,7 @@ use crate::io::{self, File, SpaceReuse};
 const ENTRIES_PER_STEP: usize = 64;
 
 fn open_error(error: &std::io::Error) -> Error {
-    Error::io("open a data directory", error)
+    Error::io("open a directory of segments", error)
 }
 
 /// Ignores an error that is due to a read-only file system, so that the store still opens and its shards can be read.

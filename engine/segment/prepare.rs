@@ -468,13 +468,13 @@ impl Preallocator {
         #[cfg(test)]
         if self.fail_dir_sync.take() {
             return Err(Error::io(
-                "sync a data directory",
+                "sync a directory of segments",
                 &std::io::Error::other("injected"),
             ));
         }
         io::sync_dir(&self.shared.dir)
             .await
-            .map_err(|error| Error::io("sync a data directory", &error))?;
+            .map_err(|error| Error::io("sync a directory of segments", &error))?;
 
         if keep {
             self.add_free_file(FreeFile { length, id });
