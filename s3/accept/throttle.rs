@@ -45,9 +45,9 @@ const KNOWN_MAX: usize = 4096;
 pub struct Client<'a> {
     /// The port to which the client has connected.
     pub port: Port,
-    /// See [`Peer::client`](super::Peer::client).
+    /// The nearest address that is not a trusted proxy; see [`Peer::client`](super::Peer::client).
     pub address: Option<SocketAddr>,
-    /// See [`fingerprint`](super::fingerprint).
+    /// Distinguishes the clients that share an address; see [`fingerprint`](super::fingerprint).
     pub fingerprint: u64,
     /// The slot of the client's connection.
     pub slot: &'a Slot,

@@ -3,7 +3,8 @@
 //!
 //! Sessions are not stored. The session token describes the session, and ends with a MAC. The MAC and the session's
 //! secret derive from the secret of the session's access key, and from a salt that only the cluster knows. Therefore
-//! only the cluster can issue tokens, and a session becomes invalid together with its access key.
+//! only the cluster can issue tokens, and a session becomes invalid together with its access key. (The root credentials
+//! have no salt, so their sessions derive from the root secret alone.)
 
 use std::cell::Cell;
 use std::hash::BuildHasher;
@@ -65,8 +66,8 @@ pub struct SessionToken {
     /// The subject of the web identity token.
     #[prost(string, optional, tag = "8")]
     pub subject: Option<String>,
-    /// The person's names from the web identity token. Set only since generation 8, because it changes the value of
-    /// `aws:userid`.
+    /// The person's names from the web identity token. Set only since generation 8 of the cluster's format, because it
+    /// changes the value of `aws:userid`.
     #[prost(message, optional, tag = "9")]
     pub person: Option<Person>,
 }
@@ -103,7 +104,7 @@ pub struct Identities {
     /// `cached_version`.
     cache: LruCache<CachedIdentity>,
     cached_version: u64,
-    /// See [`Identities::take_guessable`].
+    /// The hash of the access key id whose short secret the last lookup used; see [`Identities::take_guessable`].
     guessable: Cell<Option<u64>>,
 }
 
@@ -189,7 +190,8 @@ impl Identities {
         self.guessable.set(guessable);
 
         // Reject expired credentials, and credentials that are used in the wrong way. The cache holds both keys and
-        // sessions, so check that the entry is of the kind that the request claims. A role never signs itself.
+        // sessions, so check that the entry is of the kind that the request claims. A role signs only through its
+        // sessions.
         let is_expired = identity.expires_ms.is_some_and(|ms| ms <= now_s * 1000);
         match token {
             Some(_) if identity.session.is_none() || *identity.access_key != *access_key => {

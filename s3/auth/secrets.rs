@@ -1,11 +1,11 @@
-//! Encrypts the secrets of access keys and targets before they are stored in the metadata. It uses AES-256-GCM, with a
-//! key that is derived from the root credentials. Those are the only secret that every node serving S3 has, but that
-//! neither the metadata nor its backups contain.
+//! Encrypts the secrets of access keys, and of notification and replication targets, before they are stored in the
+//! metadata. It uses AES-256-GCM, with a key that is derived from the root credentials. Every node that serves S3 has
+//! the root credentials, and neither the metadata nor a backup contains them.
 //!
 //! Anyone with a copy of the metadata can test guesses of the root secret against a ciphertext or a fingerprint. Both
 //! therefore derive from the *stretched* secret, its Argon2 hash, so that each guess costs a run of Argon2. Versions
-//! 0.3 and 0.4 derived them with a single fast hash. These *legacy* values can always be read, but are only written
-//! before [`STRETCHED_ROOT_GENERATION`].
+//! 0.3 and 0.4 derived them with a single fast hash. These *legacy* values can always be read, but are written only
+//! while the cluster's *generation* (its format version) is below [`STRETCHED_ROOT_GENERATION`].
 
 use aes_gcm::{AeadInOut, Aes256Gcm, KeyInit};
 use engine::crypto::KEY_BYTES;
@@ -78,7 +78,7 @@ impl RootKey {
         }
     }
 
-    /// Returns a writer that encrypts secrets for a cluster of this generation.
+    /// Returns a writer that encrypts secrets for a cluster of this generation (format version).
     pub fn writer(&self, generation: u32) -> SecretWriter {
         SecretWriter {
             root: self.clone(),

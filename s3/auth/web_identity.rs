@@ -260,6 +260,8 @@ impl Claims {
 
     /// Whether a role accepts the subject and the other claims.
     pub fn meet(&self, trust: &WebIdentity) -> bool {
+        // A role without subject patterns accepts any subject, but only if it has rules for claims. A role with neither
+        // accepts nobody.
         let has_subject = if trust.subjects.is_empty() {
             !trust.claims.is_empty()
         } else {

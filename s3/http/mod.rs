@@ -61,7 +61,8 @@ pub(crate) struct LineBuffer {
 
 impl LineBuffer {
     /// Consumes bytes up to and including the next LF, and returns the line. Returns `None` if all of `input` was
-    /// consumed without finding an LF. A line that is longer than `max` bytes, or contains a CR, is an error.
+    /// consumed without finding an LF. A line that is longer than `max` bytes, or contains a CR anywhere but directly
+    /// before its LF, is an error.
     pub(crate) fn take<'a>(
         &'a mut self,
         input: &'a [u8],

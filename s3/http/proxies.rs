@@ -41,7 +41,7 @@ impl Cidr {
         Some(Cidr(IpNet::new(address, prefix).ok()?.trunc()))
     }
 
-    /// Whether AWS would regard a policy for this network as not public.
+    /// Whether the network is small enough that AWS regards a policy that is limited to it as not public.
     pub(crate) fn is_narrow(&self) -> bool {
         self.0.prefix_len() >= if self.0.addr().is_ipv4() { 8 } else { 32 }
     }
@@ -99,7 +99,8 @@ impl FromStr for Cidr {
             None => address_bits(address),
         };
 
-        // `contains` compares an IPv4-mapped address as IPv4, so store such a network as IPv4 too.
+        // `contains` compares an IPv4-mapped address as IPv4, so store such a network as IPv4 too. The first 96 bits of
+        // a mapped address are the fixed prefix `::ffff:`.
         if address.is_ipv6() && address.to_canonical().is_ipv4() && prefix >= 96 {
             address = address.to_canonical();
             prefix -= 96;

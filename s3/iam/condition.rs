@@ -245,7 +245,7 @@ impl Condition {
         }
     }
 
-    /// See [`Pattern::cost`].
+    /// The sum of the matching costs of the condition's patterns; see [`Pattern::cost`].
     pub(super) fn cost(&self) -> usize {
         if let Test::Like(patterns) = &self.test {
             patterns.iter().map(Pattern::cost).sum()

@@ -42,6 +42,7 @@ impl Person {
     }
 }
 
+/// Returns `name`, or an empty string if it is not safe as the name of a home folder.
 fn usable(name: &str) -> String {
     if name.len() > NAME_BYTES_MAX
         || name.contains(|letter: char| letter == '/' || letter.is_control())

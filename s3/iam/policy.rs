@@ -461,7 +461,7 @@ impl Statement {
         !self.resources.is_negated && self.resources.items.iter().all(names_objects)
     }
 
-    /// See [`Pattern::cost`].
+    /// The matching cost of the statement's resources and conditions; see [`Pattern::cost`].
     fn cost(&self) -> usize {
         let resources: usize = self.resources.items.iter().map(Pattern::cost).sum();
         let conditions: usize = self.conditions.iter().map(Condition::cost).sum();

@@ -1,5 +1,5 @@
-//! Finds the parts of a valid policy that probably do less than its author expects, such as those
-//! that mean more at MinIO than at AWS.
+//! Finds the parts of a valid policy that probably do less than its author expects, such as those to which MinIO gives
+//! a wider effect than AWS does.
 
 use super::action::{Action, ActionSet};
 use super::policy::{Policy, S3_ARN};

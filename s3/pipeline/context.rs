@@ -100,7 +100,7 @@ pub(crate) struct Details<'a> {
     pub(crate) prefix: Option<&'a str>,
     /// The check asks whether some listing is allowed, whatever its parameters.
     pub(crate) is_any_listing: bool,
-    /// The cache of condition results that the entries of a DeleteObjects share.
+    /// The cache of condition results that the entries of a DeleteObjects, or of a listing with metadata, share.
     pub(crate) cache: Option<&'a ConditionCache>,
 }
 
@@ -394,6 +394,7 @@ impl RequestContext<'_, '_, '_> {
             (None, Operation::PutObjectRetention | Operation::PutObjectLegalHold) => {
                 return Value::Deferred;
             }
+            // As in `object_header`, `Feature::Tags` stands for the operations that create an object.
             (None, _) if !self.supports(Feature::Tags) => ObjectLock::default(),
             (None, _) => self.ex.head_values.lock(self.ex.head, now_ms),
         };

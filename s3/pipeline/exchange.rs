@@ -118,7 +118,8 @@ impl<'r, 'w> Exchange<'r, 'w> {
         }
     }
 
-    /// Returns the source of the request's copy.
+    /// Returns the source of the request's copy. If [MinIO compatibility](super::minio_keys) has replaced the source's
+    /// key, the new source is kept in the notes for the access log, and takes precedence over the header.
     pub(crate) fn copy_source(&self) -> S3Result<CopySource> {
         match self.access.audit.borrow().copy_source.as_deref() {
             Some(resolved) => Ok(resolved.clone()),

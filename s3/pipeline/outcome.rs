@@ -66,7 +66,7 @@ pub fn to_result(outcome: Outcome) -> S3Result<Outcome> {
         Outcome::TargetRefused(refusal) => target_refused(refusal),
         Outcome::ReplicaRefused(refusal) => replica_refused(refusal),
         Outcome::HistoryRefused(refusal) => history_refused(refusal),
-        // No S3 request produces these outcomes.
+        // A copy handles `CannotShare` before it calls this function. No S3 request produces the other outcomes.
         Outcome::InvalidRecord
         | Outcome::Cancelled
         | Outcome::PrefixRefused(_)

@@ -46,9 +46,9 @@ impl Document {
             return Ok(&mut self.bytes[self.received..]);
         }
 
-        // A document that outgrows its first buffer counts against its caller's share. The body of
-        // an STS request is exempt: it is small, and its caller must not queue behind
-        // unauthenticated clients in the anonymous share.
+        // A document that outgrows its first buffer counts against its caller's share. The body of an STS or IAM
+        // request is exempt: it is small, and its caller must not queue behind unauthenticated clients in the anonymous
+        // share.
         let is_long = self.received > 0;
         if is_long && self.share.is_none() && !ex.route.operation.authenticates_late() {
             let declared = ex.body.declared_length();

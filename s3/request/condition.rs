@@ -242,9 +242,8 @@ impl Conditions {
         }
     }
 
-    /// Checks a write (PutObject, CompleteMultipartUpload, the target of CopyObject, DeleteObject).
-    /// `current` is the tag of the current version, `None` if there is no object. Dates do not
-    /// apply.
+    /// Checks a write (PutObject, CompleteMultipartUpload, the destination of CopyObject, DeleteObject). `current` is
+    /// the ETag of the current version, `None` if there is no object. Dates do not apply.
     pub fn check_write(&self, current: Option<&str>) -> Result<(), S3Error> {
         match (&self.if_match, &self.if_none_match, current) {
             (_, Some(tags), Some(etag)) if tags.matches(etag) => {
@@ -258,10 +257,11 @@ impl Conditions {
         }
     }
 
-    /// Returns the name of the condition that made apply reject a write; `None` if the request has no condition.
+    /// Returns the name of the condition that made the state machine reject a write at its commit; `None` if the
+    /// request has no condition.
     ///
-    /// Apply does not report which condition failed. If the request has both, If-Match is reported when every object
-    /// that meets If-Match also meets If-None-Match. Otherwise If-None-Match takes precedence, as in
+    /// The state machine does not report which condition failed. If the request has both, If-Match is reported when
+    /// every object that meets If-Match also meets If-None-Match. Otherwise If-None-Match takes precedence, as in
     /// [`Conditions::check_write`].
     pub fn refused_at_commit(&self) -> Option<&'static str> {
         match (&self.if_match, &self.if_none_match) {
@@ -276,14 +276,14 @@ impl Conditions {
         }
     }
 
-    /// Returns the If-Match tags, one of which the current object must have. `*` gives an empty
-    /// list: any object matches.
+    /// Returns the ETags in If-Match, one of which the current object must have. `*` gives an empty list: any object
+    /// matches.
     pub fn required_tags(&self) -> Option<&[String]> {
         self.if_match.as_ref().map(EntityTags::list)
     }
 
-    /// Returns the If-None-Match tags, which the current object must not have. `*` gives an empty
-    /// list: the object must not exist.
+    /// Returns the ETags in If-None-Match, which the current object must not have. `*` gives an empty list: the object
+    /// must not exist.
     pub fn forbidden_tags(&self) -> Option<&[String]> {
         self.if_none_match.as_ref().map(EntityTags::list)
     }

@@ -33,8 +33,8 @@ impl CopySource {
             );
         }
 
-        // In an encoded source the query begins at the last '?', since a '?' in the key is encoded
-        // as %3F. An unencoded key may itself contain '?'.
+        // A client that does not encode the key may send a '?' in it. So only the last `?versionId=` begins the query,
+        // and any other '?' is part of the key.
         let (path, query) = match memchr::memmem::rfind(source, b"?versionId=") {
             Some(question_mark) => (&source[..question_mark], &source[question_mark + 1..]),
             None => (source, &source[..0]),

@@ -15,7 +15,7 @@ const KEY_CHARS_MAX: usize = 128;
 const VALUE_CHARS_MAX: usize = 256;
 const INVALID_KEY: &str = "The TagKey you have provided is invalid";
 
-/// The error for more than `max` tags.
+/// The error for more than `max` tags. The value of `max` shows whether they are an object's tags or a bucket's.
 pub(crate) fn too_many(max: usize) -> S3Error {
     let subject = if max == OBJECT_TAGS_MAX {
         "Object tags"
@@ -25,7 +25,8 @@ pub(crate) fn too_many(max: usize) -> S3Error {
     Code::BadRequest.with(format!("{subject} cannot be greater than {max}"))
 }
 
-/// Sorts tags by key and validates them against AWS's rules, allowing at most `max` tags.
+/// Sorts tags by key and validates them against AWS's rules, allowing at most `max` tags. AWS words some errors
+/// differently for objects and for buckets, and the value of `max` selects the wording.
 pub fn check(mut tags: Tags, max: usize) -> Result<Tags, S3Error> {
     if tags.all.len() > max {
         return Err(too_many(max));
@@ -99,7 +100,8 @@ pub fn from_head(head: &RequestHead) -> Result<Option<Tags>, S3Error> {
     check(tags, OBJECT_TAGS_MAX).map(Some)
 }
 
-/// Returns the tags for the target of a copy; `None` if it inherits the source's tags.
+/// Returns the tags for the destination of a copy; `None` if it inherits the source's tags, and `Some(None)` if it gets
+/// no tags.
 pub fn for_copy(head: &RequestHead) -> Result<Option<Option<Tags>>, S3Error> {
     match head.header("x-amz-tagging-directive") {
         None | Some(b"COPY") => Ok(None),

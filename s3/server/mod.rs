@@ -55,7 +55,7 @@ enum Next {
     Request,
     /// Close the connection, after briefly reading any remaining input (lingering close).
     Close,
-    /// The connection is lost.
+    /// Drop the connection without a lingering close: it is lost, has been idle for too long, or its reply was aborted.
     Lost,
 }
 

@@ -24,9 +24,9 @@ pub struct Counters {
     pub auth_throttled: Cell<u64>,
     /// TLS handshakes that failed or timed out.
     pub tls_handshake_failures: Cell<u64>,
-    /// Bytes received on S3 connections.
+    /// Bytes of request bodies, as they arrived on the wire.
     pub bytes_in: Cell<u64>,
-    /// Bytes sent on S3 connections.
+    /// Bytes of responses, heads included.
     pub bytes_out: Cell<u64>,
     /// Requests by operation and HTTP status.
     pub requests: RefCell<BTreeMap<(&'static str, u16), u64>>,

@@ -203,8 +203,8 @@ impl FairSemaphore {
         Box::pin(self.wait(share, units, timeout)).await
     }
 
-    /// Takes `units` without waiting, unless the share would then hold more than twice the limit. This suits a caller
-    /// that is already using the resource that it asks for.
+    /// Takes `units` without waiting, unless the share would then hold more than twice the limit. A share that holds
+    /// nothing always succeeds. This suits a caller that is already using the resource that it asks for.
     pub(crate) fn try_overdraw(&self, share: Share, units: usize) -> Option<FairPermit> {
         let ledger = self.ledger.borrow();
         let held = ledger

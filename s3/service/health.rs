@@ -61,7 +61,8 @@ impl HealthPath {
     pub fn probe_at(&self, path: &[u8]) -> Option<Probe> {
         match path.strip_prefix(self.0.as_bytes())?.strip_prefix(b"/")? {
             b"live" => Some(Probe::Live),
-            // MinIO's clients ask for these two. A ready node can reach a quorum.
+            // MinIO's clients ask for `cluster` and `cluster/read`. Readiness answers those too, because a ready node
+            // can reach a quorum.
             b"ready" | b"cluster" | b"cluster/read" => Some(Probe::Ready),
             _ => None,
         }

@@ -110,7 +110,7 @@ pub enum ConsoleLink {
 
 /// The inputs of [`Service::new`].
 pub struct ServiceConfig {
-    /// See [`Settings`].
+    /// The node's S3 settings.
     pub settings: Arc<Settings>,
     /// This core's number.
     pub core: usize,
@@ -126,15 +126,15 @@ pub struct ServiceConfig {
     pub upload_ledger: Arc<UploadLedger>,
     /// The master keys that this node has.
     pub keys: Arc<KeyRing>,
-    /// See [`TlsSource`].
+    /// Returns the current TLS configuration of a port.
     pub tls: TlsSource,
-    /// See [`LogSink`].
+    /// Receives each finished request, for the access log.
     pub log: LogSink,
-    /// See [`Readiness`].
+    /// Returns whether the node is ready for requests.
     pub ready: Readiness,
     /// The metrics that anyone may read at MinIO's paths; `None` keeps them off the S3 port.
     pub public_metrics: Option<MetricsSource>,
-    /// See [`ReplicaCheck`].
+    /// Checks with a target whether a bucket can replicate to it.
     pub check_replica: ReplicaCheck,
     /// Runs the requests of `mc admin`.
     pub minio_admin: minio::admin::Handler,
@@ -194,6 +194,7 @@ impl Service {
         cluster: ClusterView,
     ) -> Rc<Service> {
         let mut ids = IdGenerator::new();
+        // Discard one id, so that no later id is older than the start of the process.
         ids.next(config.started_ms, 0);
 
         let mut verifier = Verifier::with_keys(

@@ -36,12 +36,14 @@ impl Reservation {
         &self.quotas
     }
 
-    /// The reserved bytes, or `u64::MAX` once it is known that no quota applies.
+    /// The reserved bytes, or `u64::MAX` once it is known that no quota applies. No upload can outgrow that value, so
+    /// the request never asks for a reservation again.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Raises the reservation to `bytes`. Returns false if other uploads leave no room for that.
+    /// Raises the reservation to `bytes`, which must be at least [`Reservation::bytes`]. Returns false if other uploads
+    /// leave no room for that.
     pub(crate) fn raise_to(&mut self, bytes: u64) -> bool {
         if self.quotas.is_empty() {
             self.bytes = u64::MAX;

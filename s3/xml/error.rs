@@ -19,7 +19,7 @@ pub fn write(error: &S3Error, resource: &str, request_id: &str, out: &mut Vec<u8
     xml.close("Error");
 }
 
-/// Appends the body in the form of the security token service.
+/// Appends the body in the form of the security token service, which the IAM API uses too.
 pub fn write_sts(error: &S3Error, request_id: &str, out: &mut Vec<u8>) {
     let mut xml = Xml::document(out);
     xml.open("ErrorResponse xmlns=\"https://sts.amazonaws.com/doc/2011-06-15/\"");

@@ -237,6 +237,8 @@ fn check_transitions(rule: &LifecycleRule) -> S3Result<()> {
             )));
         }
 
+        // If the transition keeps fewer noncurrent versions than the expiration does, it can still move the versions in
+        // between, whatever the days are.
         let expires_first = if action.is_for_noncurrent {
             action.noncurrent_kept >= rule.noncurrent_kept
                 && is_no_later(rule.noncurrent_days, action.days)

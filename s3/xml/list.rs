@@ -49,6 +49,7 @@ pub fn entries_bytes_max<T>(
             Listed::CommonPrefix(prefix) => (prefix.as_str(), None),
         };
 
+        // A byte becomes at most three bytes in a URL (`%22`), and at most six in XML (`&quot;`).
         let key_bytes = if echo.is_url_encoded {
             3 * key.len()
         } else if key.len() <= SHORT_KEY_BYTES {
@@ -141,11 +142,13 @@ pub struct ListEcho<'a> {
 }
 
 impl ListEcho<'_> {
+    /// Writes the elements that precede a listing's markers.
     fn write(&self, xml: &mut Xml<'_>) {
         xml.text("Name", self.bucket);
         xml.key("Prefix", self.prefix, self.is_url_encoded);
     }
 
+    /// Writes the elements that follow a listing's markers.
     fn write_rest(&self, truncated: bool, xml: &mut Xml<'_>) {
         if let Some(delimiter) = self.delimiter {
             xml.key("Delimiter", delimiter, self.is_url_encoded);

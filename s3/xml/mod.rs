@@ -2,8 +2,8 @@
 //!
 //! - [`mod@write`] is the writer. [`error`], [`list`], [`multipart`] and [`object`] write responses.
 //! - [`parse`] is the parser. [`request`] parses request bodies.
-//! - [`acl`], [`cors`], [`lifecycle`], [`notification`], [`object_lock`], [`replication`], [`tags`] and [`website`]
-//!   both parse and write.
+//! - [`acl`], [`control`], [`cors`], [`lifecycle`], [`notification`], [`object_lock`], [`replication`], [`tags`] and
+//!   [`website`] both parse and write.
 //!
 //! A short document that belongs to one sub-resource, such as `VersioningConfiguration`, is next to its handlers in
 //! `op/bucket/`.

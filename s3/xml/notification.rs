@@ -114,7 +114,8 @@ fn parse_rule(rule: &Element, element: RuleElement, arn_name: &str) -> S3Result<
     })
 }
 
-/// Returns the kinds that an `Event` selects. MinIO's exact names for changes of tags and locks are accepted too.
+/// Returns the kinds of event that an `Event` selects, as a bit set. MinIO's exact names for changes of tags and locks
+/// are accepted too.
 fn kinds_of(name: &str) -> S3Result<u32> {
     let mut kinds = events::select(name, events::name);
     if kinds == 0 {

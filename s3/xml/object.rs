@@ -115,7 +115,7 @@ fn parts(
 #[derive(Debug, Clone)]
 #[allow(missing_docs)]
 pub enum Deleted<'a> {
-    /// The object was deleted, or a delete marker with the id `delete_marker` was added.
+    /// The delete succeeded. `delete_marker` is the id of the delete marker that it added or removed, if any.
     Done {
         key: &'a str,
         version_id: Option<&'a str>,

@@ -13,7 +13,7 @@ use quick_xml::events::Event;
 use super::write::is_xml_char;
 use crate::error::{Code, S3Error};
 
-/// The deepest nesting allowed; S3's documents need at most 4.
+/// The deepest nesting allowed; the documents that Hamster accepts need at most 6.
 const DEPTH_MAX: usize = 8;
 
 /// The number of events parsed between yields. That many events take up to 0.2 ms, whereas a document of 10,000 parts
@@ -77,6 +77,7 @@ pub(crate) fn boolean(text: &str) -> Result<bool, S3Error> {
 impl<'a> Elements<'a> {
     /// Starts reading. An empty document is only detected later, as a missing root.
     pub fn new(document: &'a [u8]) -> Result<Elements<'a>, S3Error> {
+        // Skip a UTF-8 byte order mark.
         let document = document.strip_prefix(b"\xef\xbb\xbf").unwrap_or(document);
         let text = std::str::from_utf8(document).map_err(|_| malformed())?;
         let reader = Reader::from_str(text);

@@ -254,6 +254,7 @@ pub fn write(replication: &Replication, out: &mut Vec<u8>) {
     xml.text("Role", &replication.role);
 
     for rule in &replication.rules {
+        // A rule that was stored without its wording gets only the elements that are needed to express it.
         let wording = rule.wording.unwrap_or_else(|| RuleWording {
             has_prefix: true,
             has_markers: !(rule.is_first_schema && rule.copies_markers),

@@ -39,6 +39,7 @@ impl Element {
     /// Parses a document of at most `max` bytes with this root.
     pub(crate) async fn parse(document: &[u8], root: &str, max: usize) -> S3Result<Element> {
         let mut elements = bounded_parser(document, max)?;
+        // The first entry stands for the document itself, and the root becomes its only child.
         let mut open_elements = vec![Element::default()];
         debug_assert!(max <= DOCUMENT_BYTES_MAX);
         let mut elements_left = max / BYTES_PER_ELEMENT;

@@ -1,8 +1,8 @@
 //! A minimal XML writer for the small, flat documents of S3 responses.
 //!
 //! It appends to the caller's buffer and allocates nothing else. A list page of 1,000 keys has 10,000 elements, and
-//! building events for a general-purpose writer costs more than writing the bytes. Element names are our own and
-//! trusted; text is escaped.
+//! building events for a general-purpose writer costs more than writing the bytes. Text is escaped. Element names are
+//! not, so the caller must validate a name that comes from a client.
 //!
 //! Guarantee: the document is well-formed XML 1.0 for any text. Characters that XML 1.0 forbids,
 //! even as numeric references, are written as U+FFFD. (AWS writes the references, and parsers then
@@ -39,7 +39,7 @@ impl<'a> Xml<'a> {
         self.raw(&["<", name, " xmlns=\"", NAMESPACE, "\">"]);
     }
 
-    /// Opens an element.
+    /// Opens an element. Attributes may follow the name in `name`.
     #[inline]
     pub fn open(&mut self, name: &str) {
         self.out.push(b'<');
@@ -96,7 +96,7 @@ impl<'a> Xml<'a> {
         ]);
     }
 
-    /// Writes an element that contains a time in milliseconds.
+    /// Writes an element that contains a time in ISO 8601, to the millisecond.
     #[inline]
     pub fn time(&mut self, name: &str, unix_ms: u64) {
         self.open(name);
@@ -172,7 +172,7 @@ pub fn is_xml_char(character: char) -> bool {
 pub fn escape(text: &str, out: &mut Vec<u8>) {
     let bytes = text.as_bytes();
     // Check first whether anything needs escaping. The check has no branches, so the compiler can test many bytes at a
-    // time.
+    // time. 0xef is the first byte of the forbidden U+FFFE and U+FFFF.
     let may_need_escaping = bytes.iter().fold(false, |found, &byte| {
         let is_markup = (byte == b'&') | (byte == b'<') | (byte == b'>') | (byte == b'"');
         found | is_markup | (byte < 0x20) | (byte == 0xef)

@@ -48,7 +48,7 @@ impl std::fmt::Debug for Secret {
     }
 }
 
-/// An immutable map from access key to secret.
+/// An immutable map from the access key ids of the root credentials to their secrets.
 #[derive(Debug, Default)]
 pub struct CredentialTable {
     secrets: BTreeMap<Arc<str>, Secret>,
@@ -278,7 +278,8 @@ impl SigningKeyCache {
         key
     }
 
-    /// Evicts the keys whose access key and secret are no longer in `table`.
+    /// Keeps only the signing keys whose access key id and secret are in `table`. The table holds only the root
+    /// credentials, so the signing keys of other callers are evicted too, and are derived again on their next use.
     pub fn retain_current(&mut self, table: &CredentialTable) {
         self.recent.retain(|entry| {
             table

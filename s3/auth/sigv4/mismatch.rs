@@ -12,7 +12,8 @@ use crate::http::head::RequestHead;
 /// The maximum number of bytes of a canonical request that an error shows.
 const SHOWN_BYTES_MAX: usize = 4096;
 const HIDDEN: &str = "(hidden)";
-/// The name prefixes of the headers that S3 clients sign. The values of these headers may be shown.
+/// The name prefixes of the headers that S3 clients sign. The values of these headers may be shown, as may those of the
+/// `x-amz-*` headers that hold no secret.
 const SHOWN_HEADERS: [&str; 13] = [
     "accept",
     "amz-sdk-",

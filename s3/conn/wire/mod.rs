@@ -89,6 +89,7 @@ pub(crate) struct Wire {
     deadline: Rc<Deadline>,
     holder: Rc<BudgetHolder>,
     input: Vec<u8>,
+    /// The offset of the first byte of `input` that has not been consumed.
     start: usize,
     /// The length of the head of the current request.
     head_bytes: usize,

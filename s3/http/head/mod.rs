@@ -41,7 +41,7 @@ pub const CONDITIONS: [&str; 4] = [
     "if-unmodified-since",
 ];
 
-/// The headers that clients send with every request. They ask for no feature and protect nothing, so
+/// The headers that ordinary requests carry. They ask for no feature and protect nothing, so
 /// [`RequestHead::feature_headers`] leaves them out. Any other header is checked, even if it is unknown.
 pub const ROUTINE_HEADERS: [&str; 15] = [
     "host",

@@ -130,6 +130,7 @@ fn parse_binary(bytes: &[u8]) -> Result<ProxyHeader, Malformed> {
         return Err(Malformed);
     }
 
+    // The source and the destination address come first. For TCP, the source and the destination port follow.
     let address_bytes = match (command, family) {
         // The proxy connected on its own behalf, for a health check: the rest must be ignored.
         (COMMAND_LOCAL, _) | (_, FAMILY_UNSPECIFIED) => 0,

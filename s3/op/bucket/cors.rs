@@ -17,7 +17,8 @@ use crate::service::Service;
 use crate::xml::cors as xml;
 
 const REQUEST_METHOD: &str = "access-control-request-method";
-/// The maximum number of headers that a preflight may announce.
+/// The maximum number of announced headers that are read from a preflight. Further names are ignored, so the reply does
+/// not allow them.
 const ANNOUNCED_MAX: usize = 100;
 
 /// The records that decide which CORS rules apply to a request.
@@ -81,7 +82,8 @@ pub(crate) async fn preflight(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         return Err(forbidden(ex, crate::CORS_NOT_ENABLED));
     };
 
-    // As at AWS, this check follows the previous one, so a bucket without rules gets 403 even if the header is missing.
+    // Check this header only after looking for the rules. As at AWS, a bucket without rules then gets 403 even if the
+    // header is missing.
     if head.header(REQUEST_METHOD).is_none() {
         return Err(Code::BadRequest.with("Invalid Access-Control-Request-Method: null"));
     }

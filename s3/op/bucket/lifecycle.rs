@@ -66,8 +66,8 @@ pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         minimum_size_varies,
         has_minimum_size: false,
     };
-    // Set this field only if there are transitions, so that nodes of the earlier generation can still read all other
-    // rules.
+    // Set this field only if there are transitions, so that a configuration without transitions stays readable for
+    // nodes that predate the field.
     lifecycle.has_minimum_size =
         lifecycle.has_transitions() && ex.head.header(MINIMUM_SIZE).is_some();
 

@@ -45,6 +45,7 @@ struct Line<'a> {
 
 /// The changes that a client has asked for.
 struct Filter {
+    /// The kinds of event, as a bit set.
     kinds: u32,
     prefix: String,
     suffix: String,
@@ -143,6 +144,7 @@ pub(crate) async fn listen(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// lasts for the time of a *lease*, which the listener must keep renewing.
 async fn start(ex: &Exchange<'_, '_>) -> S3Result<Sequencer> {
     let metadata = &ex.service.metadata;
+    // Read no events (at most 0, after `u64::MAX`): only the state of the log and of the lease is needed.
     let mut page = ex
         .scan(metadata.watched_events(ex.bucket()?, u64::MAX, 0))
         .await?;
@@ -262,6 +264,7 @@ async fn ping_if_due(ex: &mut Exchange<'_, '_>, pinged_at: &mut Instant) -> S3Re
     write_line(Vec::new(), &mut line)?;
     ex.early_reply.stream(ex.body, &line).await?;
 
+    // As in `start`, read only the state of the log and of the lease.
     let renewed = async {
         let page = ex
             .scan(

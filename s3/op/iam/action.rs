@@ -113,7 +113,7 @@ const TABLE: &[Row] = &[
 ];
 
 /// Advice for actions that are not implemented. Each entry has a part of an action's name, and what to use instead. The
-/// first match is used.
+/// first match is used. `Polic` matches both `Policy` and `Policies`, and `agUser` both `TagUser` and `UntagUser`.
 const ALTERNATIVES: [(&str, &str); 6] = [
     (
         "PermissionsBoundary",

@@ -126,7 +126,8 @@ fn list_users(keys: &KeyTable, parameters: Parameters<'_>, xml: &mut Xml<'_>) ->
             .iam
             .as_ref()
             .filter(|user| user.path.starts_with(&prefix))?;
-        // AWS sorts without regard to case. The name itself breaks a tie.
+        // AWS sorts without regard to case. The name itself breaks a tie. The separator `!` sorts before every
+        // character of a name, so a name precedes the longer names that begin with it.
         let sort_key = format!("{}!{}", key.name.to_ascii_lowercase(), key.name);
         Some((sort_key, UserDescription::of(key, user)))
     });

@@ -135,6 +135,7 @@ async fn may_use(ex: &Exchange<'_, '_>, bucket: &ListedBucket) -> S3Result<bool>
 
     check.action = Action::GET_BUCKET_LOCATION;
     let location = ex.decide(&check);
+    // A statement that denies the location hides the bucket, even if the caller's policy refers to its objects.
     if location.is_allowed || matches!(location.reason, Reason::Statement(..)) {
         return Ok(location.is_allowed);
     }
@@ -143,6 +144,8 @@ async fn may_use(ex: &Exchange<'_, '_>, bucket: &ListedBucket) -> S3Result<bool>
     Ok(identity.is_some_and(|identity| names_objects(identity, &bucket.name)))
 }
 
+/// Whether both the access key and its session policy, if there is one, refer to objects of this bucket by name. An
+/// admin key counts as referring to every bucket.
 fn names_objects(identity: &Identity, bucket: &str) -> bool {
     let session_policy = identity
         .session

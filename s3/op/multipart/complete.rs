@@ -129,7 +129,8 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }
 }
 
-/// Returns the error for a completion that apply has rejected, and adds details that are known only from the request.
+/// Returns the error for a completion that the state machine has rejected, and adds details that are known only from
+/// the request.
 fn rejection_error(
     ex: &Exchange<'_, '_>,
     refused: Outcome,
@@ -187,7 +188,8 @@ fn condition_of_creation(ex: &Exchange<'_, '_>) -> &'static str {
 }
 
 /// Commits the command. If the upload no longer exists, a concurrent request may have completed it, so this looks for
-/// that request's version. Apply may have missed the version, because it searches only the key's newest few versions.
+/// that request's version. The state machine may have missed the version, because it searches only the key's newest few
+/// versions.
 async fn commit_or_find(ex: &mut Exchange<'_, '_>, command: CompleteUpload) -> S3Result<Outcome> {
     let proposed = CommandKind::CompleteUpload(Box::new(command.clone()));
     let outcome = ex.try_commit(proposed, None).await?;

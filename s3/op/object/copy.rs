@@ -108,7 +108,7 @@ struct CopyRequest {
     /// `None` if the copy gets the default storage class of its bucket.
     storage_class: Option<StorageClass>,
     algorithm: Option<ChecksumAlgorithm>,
-    /// `None` if the copy gets the tags of its source.
+    /// `None` if the copy gets the tags of its source, and `Some(None)` if it gets no tags.
     new_tags: Option<Option<Tags>>,
     customer_key: Option<CustomerKey>,
     precondition: Option<Precondition>,
@@ -171,6 +171,7 @@ impl CopyRequest {
             }
 
             let source = find_source(ex, &self.source, None).await?;
+            // Called only to reject a source that is too large.
             whole_source(&source)?;
             if self.precondition.is_some() && refused.is_some_and(|id| id != source.write_id()) {
                 return Err(Code::ConditionalRequestConflict.into());
@@ -262,6 +263,7 @@ impl CopyRequest {
     /// `None` if the bytes must be copied instead.
     async fn share_blobs(&self, ex: &mut Exchange<'_, '_>) -> S3Result<Option<Reply>> {
         let source = find_source(ex, &self.source, None).await?;
+        // Called only to reject a source that is too large.
         whole_source(&source)?;
 
         // A client that specifies an algorithm expects a checksum of the whole object.
@@ -388,7 +390,8 @@ impl CopyRequest {
 }
 
 /// Whether the copy may share blobs with its source. It may not if either side uses a customer key (SSE-C), because the
-/// ETag of such an object depends on the object's name.
+/// ETag of such an object depends on the object's name. Nor may it before the cluster's format has reached
+/// [`SHARING_GENERATION`].
 fn may_share(ex: &Exchange<'_, '_>, customer_key: Option<&CustomerKey>) -> S3Result<bool> {
     let has_source_key = ex.customer_key(&encryption::SOURCE_KEY_HEADERS)?.is_some();
     let has_generation = ex.service.metadata.generation() >= SHARING_GENERATION;
@@ -442,8 +445,8 @@ fn part_of_source(version: &VersionRecord, requested: Option<ByteRange>) -> S3Re
 }
 
 /// Returns the version id for a copy whose reply begins before its commit. Another write may get a higher id in the
-/// meantime, and apply then gives the copy a new id. It stores the id from the reply as the version's *alias*, so that
-/// the client can still use it.
+/// meantime, and the state machine then gives the copy a new id. It stores the id from the reply as the version's
+/// *alias*, so that the client can still use it.
 async fn reserve_version_id(ex: &Exchange<'_, '_>) -> S3Result<Bytes16> {
     let metadata = &ex.service.metadata;
     let id = Bytes16::from(ex.service.new_id(ex.now_ms));
@@ -613,7 +616,7 @@ impl PartCopy<'_> {
     }
 }
 
-/// Returns the blob of a version that has exactly the bytes in `range`, and its position.
+/// Returns the blob of a version that has exactly the bytes in `range`, and its index in the version's blobs.
 fn blob_at<'a>(version: &'a VersionRecord, range: &Range<u64>) -> Option<(u32, &'a BlobRecord)> {
     let mut start = 0;
     for (position, blob) in (0..).zip(&version.blobs) {

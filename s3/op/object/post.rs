@@ -45,6 +45,7 @@ const HEADER_FIELDS: [&str; 11] = [
     "if-none-match",
     "if-unmodified-since",
 ];
+/// The `x-amz-*` fields that belong to the form's signature, and are not converted to headers.
 const SIGNATURE_FIELDS: [&str; 5] = [
     "x-amz-algorithm",
     "x-amz-credential",
@@ -85,7 +86,8 @@ impl Buffer {
         self.filled -= count;
     }
 
-    /// Reads more of the body. Returns false at the end of the body.
+    /// Reads more of the body. Returns false at the end of the body. If the client stalls while memory is low, `writer`
+    /// is told to release the memory that it does not need.
     async fn fill(
         &mut self,
         ex: &mut Exchange<'_, '_>,
@@ -184,6 +186,7 @@ pub(crate) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// Builds the head of the PutObject that the fields describe. From the POST request, only the
 /// headers that describe the client are kept.
 async fn equivalent_head(post_head: &RequestHead, fields: &Fields) -> S3Result<RequestHead> {
+    // The head is HTTP/1.0, so that it parses without a Host header.
     let mut text = b"PUT / HTTP/1.0\r\n".to_vec();
     for name in ["referer", "user-agent"] {
         for value in post_head.header_all(name) {

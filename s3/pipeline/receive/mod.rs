@@ -345,7 +345,7 @@ impl Received {
         self.blob.md5 = Some(md5);
     }
 
-    /// The MD5 of the bytes.
+    /// The MD5 of the bytes, or the keyed hash with which [`Received::hide_md5`] has replaced it.
     pub(crate) fn md5(&self) -> Bytes16 {
         debug_assert!(
             self.blob.md5.is_some(),

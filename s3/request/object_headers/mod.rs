@@ -16,7 +16,7 @@ use crate::http::uri::Query;
 
 /// The limit on user metadata, in bytes: names (without prefix) and values.
 pub const USER_METADATA_BYTES_MAX: usize = 2048;
-/// The limit on the other stored headers together, in bytes.
+/// The limit on the stored system headers together, in bytes. The website redirect has its own limit.
 pub const STORED_HEADERS_BYTES_MAX: usize = 8192;
 /// The type with which an object without a Content-Type is served, as at AWS.
 pub const CONTENT_TYPE_DEFAULT: &str = "binary/octet-stream";

@@ -187,8 +187,8 @@ enum Purpose {
     Probe,
 }
 
-/// Like [`read`], for an object that the client has not asked for. If the object is absent or not public, the access
-/// log does not show that.
+/// Like [`read`], for an object that the client has not asked for. Returns `None` if the object is absent or not
+/// public. The read leaves no denial or version id in the access log.
 async fn read_if_public(
     ex: &mut Exchange<'_, '_>,
     key: ObjectKey,
@@ -237,6 +237,7 @@ async fn read(ex: &mut Exchange<'_, '_>, key: ObjectKey, purpose: Purpose) -> S3
 
 /// Builds a head without a query, and with only the headers that a read for this purpose may see.
 fn equivalent_head(original: &RequestHead, purpose: Purpose) -> S3Result<RequestHead> {
+    // The head is HTTP/1.0, so that it parses without a Host header.
     let mut text = b"GET / HTTP/1.0\r\n".to_vec();
     let mut copy = |name: &str| {
         for value in original.header_all(name) {

@@ -2,9 +2,9 @@
 //! "Signature calculations for the Authorization header: transferring payload in multiple chunks",
 //! and "… including trailing headers").
 //!
-//! A trailer ends either in CR LF, as the AWS SDKs write it, or in LF with one CR LF after the last
-//! trailer, as AWS documents it and minio-go writes it. No other form is accepted, and no bytes may
-//! follow the empty line that ends the body.
+//! A trailer ends either in CR LF, as the AWS SDKs write it, or in LF with one CR LF after the last trailer, as AWS
+//! documents it and minio-go writes it. No other form is accepted, and no bytes may follow the empty line that ends the
+//! body. A body without trailers may omit that line.
 //!
 //! The decoder never hashes content. It reports where each chunk ends, and the caller later passes the chunk's SHA-256
 //! to [`AwsChunked::verify_chunk`], so that many chunks can be hashed in parallel. Content is therefore returned before
@@ -89,6 +89,8 @@ impl ChunkVerifier {
         )
     }
 
+    /// Verifies one signature, and makes it the previous signature of the chain. Only a chunk has `headers_sha256`,
+    /// which is always the hash of the empty string.
     fn next(
         &mut self,
         algorithm: &[u8],
@@ -323,6 +325,7 @@ impl AwsChunked {
             LINE_BYTES_MAX
         };
 
+        // The line borrows from the buffer while `framing_line` changes `self`, so move the buffer out meanwhile.
         let mut buffer = std::mem::take(&mut self.line);
         let result = match buffer.take(rest, max) {
             Ok(None) => {
