@@ -231,9 +231,9 @@ impl Claims {
         }
 
         // The authorised party (`azp`) must be the audience, unless the role has its own rule for that claim.
-        let names_party = trust.claims.iter().any(|rule| rule.name == "azp");
+        let has_azp_rule = trust.claims.iter().any(|rule| rule.name == "azp");
         let party = claims.others.get("azp").filter(|party| !party.is_null());
-        if !names_party && party.is_some_and(|party| *party != *trust.audience) {
+        if !has_azp_rule && party.is_some_and(|party| *party != *trust.audience) {
             return Err(invalid("it was issued to another application (azp)"));
         }
         Ok(claims)

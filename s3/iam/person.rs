@@ -24,12 +24,12 @@ impl Person {
         Person {
             email: email.map(|email| {
                 if is_email_verified {
-                    usable(email)
+                    safe_or_empty(email)
                 } else {
                     String::new()
                 }
             }),
-            username: username.map(usable),
+            username: username.map(safe_or_empty),
         }
     }
 
@@ -43,7 +43,7 @@ impl Person {
 }
 
 /// Returns `name`, or an empty string if it is not safe as the name of a home folder.
-fn usable(name: &str) -> String {
+fn safe_or_empty(name: &str) -> String {
     if name.len() > NAME_BYTES_MAX
         || name.contains(|letter: char| letter == '/' || letter.is_control())
     {

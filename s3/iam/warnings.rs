@@ -26,12 +26,12 @@ impl Policy {
             }
         }
 
-        warnings.extend(self.warn_of_undenied_versions());
+        warnings.extend(self.warn_of_deny_without_versions());
         warnings.extend(self.warn_of_missing_listing());
         warnings
     }
 
-    fn warn_of_undenied_versions(&self) -> Vec<String> {
+    fn warn_of_deny_without_versions(&self) -> Vec<String> {
         let denies = self.statements.iter().filter(|statement| !statement.allows);
         let denied = denies.fold(ActionSet::default(), |all, deny| all | deny.actions);
 
@@ -49,17 +49,17 @@ impl Policy {
     }
 
     fn warn_of_missing_listing(&self) -> Option<String> {
-        let mut has_futile_allow = false;
+        let mut allows_listing_only_on_objects = false;
         for statement in &self.statements {
             if statement.allows && statement.actions.contains(Action::LIST_BUCKET) {
                 if !statement.names_only_objects() {
                     return None;
                 }
-                has_futile_allow = true;
+                allows_listing_only_on_objects = true;
             }
         }
 
-        has_futile_allow.then(|| {
+        allows_listing_only_on_objects.then(|| {
             format!(
                 "the policy allows no listing, because s3:ListBucket needs the resource \
                  {S3_ARN}BUCKET in addition to {S3_ARN}BUCKET/*"

@@ -40,7 +40,7 @@ pub(crate) fn write_version_id(lines: &mut ResponseHead<'_>, version: &VersionRe
 
 /// Parses and checks the precondition of a write against the current object. This early check
 /// avoids receiving a body that would be rejected; the state machine checks again and decides.
-pub(crate) async fn write_precondition(ex: &Exchange<'_, '_>) -> S3Result<Option<Precondition>> {
+pub(crate) async fn checked_precondition(ex: &Exchange<'_, '_>) -> S3Result<Option<Precondition>> {
     let Some(precondition) = parse_precondition(ex) else {
         return Ok(None);
     };

@@ -29,7 +29,7 @@ pub(super) async fn serve(
     access: &mut Access,
     unread_body: &mut UnreadBody,
 ) -> S3Result<Reply> {
-    if let Some(reason) = service.refusal() {
+    if let Some(reason) = service.unavailable_reason() {
         return Err(Code::ServiceUnavailable.with(reason));
     }
 

@@ -446,7 +446,7 @@ async fn handle(
     let is_checked_here = record
         .operation
         .is_none_or(|operation| operation.row().action.is_some());
-    let verified = match service.refusal() {
+    let verified = match service.unavailable_reason() {
         Some(reason) => Err(Code::ServiceUnavailable.with(reason)),
         None if access.peer.port == Port::Replication => admit_replication(head, access),
         None if is_checked_here && !is_website => {
@@ -470,7 +470,7 @@ async fn handle(
 
     // Find the CORS headers before returning any error, because error replies need them too.
     let bucket = route.as_ref().ok().and_then(|route| route.bucket.as_ref());
-    if service.refusal().is_none() {
+    if service.unavailable_reason().is_none() {
         early_reply.cors = cors_headers(service, head, bucket).await?;
     }
     let payload = match turn.and(verified) {

@@ -266,7 +266,7 @@ impl Service {
     }
 
     /// Returns the reason why the node currently rejects S3 requests, if it does.
-    pub(crate) fn refusal(&self) -> Option<&'static str> {
+    pub(crate) fn unavailable_reason(&self) -> Option<&'static str> {
         if self.starting.get() {
             return Some("The node is starting. Try again.");
         }

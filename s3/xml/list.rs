@@ -101,7 +101,7 @@ pub fn buckets(
     for bucket in buckets {
         xml.open("Bucket");
         xml.text("Name", &bucket.name);
-        xml.second("CreationDate", bucket.created_ms);
+        xml.whole_second("CreationDate", bucket.created_ms);
         xml.text("BucketRegion", region);
         xml.close("Bucket");
     }
@@ -219,7 +219,7 @@ async fn objects(
          }| {
             xml.open("Contents");
             xml.key("Key", key, echo.is_url_encoded);
-            xml.second("LastModified", version.modified_ms);
+            xml.whole_second("LastModified", version.modified_ms);
             xml.etag_of(version.md5, version.part_count);
             write_spec(version.checksum, xml);
             xml.number("Size", version.size);
@@ -339,7 +339,7 @@ fn write_version(listed: &ListedVersion, echo: ListEcho<'_>, owner: Owner<'_>, x
     if echo.has_milliseconds {
         xml.time("LastModified", version.modified_ms);
     } else {
-        xml.second("LastModified", version.modified_ms);
+        xml.whole_second("LastModified", version.modified_ms);
     }
 
     if !version.is_delete_marker() {

@@ -49,7 +49,7 @@ pub fn part_copied(
 ) {
     let mut xml = Xml::document(out);
     xml.root("CopyPartResult");
-    xml.second("LastModified", modified_ms);
+    xml.whole_second("LastModified", modified_ms);
     xml.etag(etag);
     if let Some(checksum) = checksum {
         part_checksum(&mut xml, checksum.algorithm(), checksum.as_bytes());
@@ -103,7 +103,7 @@ pub fn parts(echo: PartsEcho<'_>, page: &PartsPage, owner: Owner<'_>, out: &mut 
     for part in &page.parts {
         xml.open("Part");
         xml.number("PartNumber", part.number.into());
-        xml.second("LastModified", part.modified_ms);
+        xml.whole_second("LastModified", part.modified_ms);
         xml.etag_of(part.md5, 0);
         xml.number("Size", part.size);
         if let Some(algorithm) = algorithm
@@ -155,7 +155,7 @@ pub async fn uploads(
             owner.write("Initiator", xml);
             owner.write("Owner", xml);
             write_storage_class(upload.storage_class.as_deref(), xml);
-            xml.second("Initiated", upload.created_ms);
+            xml.whole_second("Initiated", upload.created_ms);
             write_spec(upload.checksum, xml);
             xml.close("Upload");
         },

@@ -11,7 +11,7 @@ use crate::request::checksum;
 pub fn copied(etag: &str, modified_ms: u64, checksum: Option<&Checksum>, out: &mut Vec<u8>) {
     let mut xml = Xml::document(out);
     xml.root("CopyObjectResult");
-    xml.second("LastModified", modified_ms);
+    xml.whole_second("LastModified", modified_ms);
     xml.etag(etag);
     if let Some(checksum) = checksum {
         checksum.write(&mut xml);

@@ -107,7 +107,7 @@ impl<'a> Xml<'a> {
     /// Writes a time without its fraction of a second, as AWS does, so that it agrees with the
     /// Last-Modified header.
     #[inline]
-    pub fn second(&mut self, name: &str, unix_ms: u64) {
+    pub fn whole_second(&mut self, name: &str, unix_ms: u64) {
         self.time(name, unix_ms - unix_ms % 1000);
     }
 

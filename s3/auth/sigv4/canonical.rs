@@ -95,7 +95,7 @@ fn is_unmodified_since(raw_name: &[u8]) -> bool {
 
 /// A variant of the rules by which clients build the canonical request.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reading {
+pub(crate) enum Variant {
     /// As AWS specifies. A missing header has its [implied value](implied_value).
     Standard,
     /// The values of a repeated parameter are not sorted. minio-go signs the `events` of ListenBucketNotification this
@@ -105,18 +105,18 @@ pub(crate) enum Reading {
     NothingImplied,
 }
 
-impl Reading {
-    /// Returns the other reading that a client may have used for this request, if there is one.
+impl Variant {
+    /// Returns the other variant that a client may have used for this request, if there is one.
     #[cold]
-    pub(crate) fn alternative(head: &RequestHead, signed_headers: &[u8]) -> Option<Reading> {
+    pub(crate) fn alternative(head: &RequestHead, signed_headers: &[u8]) -> Option<Variant> {
         if head.query().has("events") {
-            return Some(Reading::UnsortedValues);
+            return Some(Variant::UnsortedValues);
         }
 
         let is_implied =
             |name| head.sent_values(name).next().is_none() && implied_value(head, name).is_some();
         let mut names = signed_headers.split(|byte| *byte == b';');
-        names.any(is_implied).then_some(Reading::NothingImplied)
+        names.any(is_implied).then_some(Variant::NothingImplied)
     }
 }
 
@@ -130,7 +130,7 @@ pub(crate) fn request(
     signed_headers: &[u8],
     payload: &[u8],
     presigned: bool,
-    reading: Reading,
+    variant: Variant,
     out: &mut Vec<u8>,
 ) -> Result<(), S3Error> {
     out.extend_from_slice(head.method_text());
@@ -140,7 +140,7 @@ pub(crate) fn request(
         path => uri::recode_into(path, EncodeSet::Path, Plus::Literal, out),
     }
     out.push(b'\n');
-    query(head, presigned, reading, out);
+    query(head, presigned, variant, out);
     out.push(b'\n');
 
     for name in signed_headers.split(|b| *b == b';') {
@@ -149,7 +149,7 @@ pub(crate) fn request(
         let mut values = head.sent_values(name);
         match values.next() {
             Some(first) => collapse_spaces(first, out),
-            None => out.extend_from_slice(value_of_missing(head, name, reading)?),
+            None => out.extend_from_slice(value_of_missing(head, name, variant)?),
         }
         for value in values {
             out.push(b',');
@@ -196,13 +196,13 @@ pub(crate) fn missing_header(name: &[u8]) -> S3Error {
 fn value_of_missing(
     head: &RequestHead,
     name: &[u8],
-    reading: Reading,
+    variant: Variant,
 ) -> Result<&'static [u8], S3Error> {
     let unprefixed = name.strip_prefix(b"x-amz-copy-source-").unwrap_or(name);
     if unprefixed.starts_with(b"if-") {
         return Err(missing_header(name));
     }
-    if reading == Reading::NothingImplied {
+    if variant == Variant::NothingImplied {
         return Ok(b"");
     }
     Ok(implied_value(head, name).unwrap_or_default())
@@ -238,7 +238,7 @@ fn collapse_spaces(value: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Appends the query parameters, re-encoded and sorted by name.
-fn query(head: &RequestHead, presigned: bool, reading: Reading, out: &mut Vec<u8>) {
+fn query(head: &RequestHead, presigned: bool, variant: Variant, out: &mut Vec<u8>) {
     if head.query().raw().is_empty() {
         return;
     }
@@ -258,7 +258,7 @@ fn query(head: &RequestHead, presigned: bool, reading: Reading, out: &mut Vec<u8
     }
 
     spans.sort_by_key(|&(start, value_start, end)| {
-        let value = (reading != Reading::UnsortedValues).then(|| &text[value_start..end]);
+        let value = (variant != Variant::UnsortedValues).then(|| &text[value_start..end]);
         (&text[start..value_start], value)
     });
     for (index, (start, value_start, end)) in spans.into_iter().enumerate() {

@@ -21,7 +21,7 @@ mod query;
 
 use std::borrow::Cow;
 
-use canonical::Reading;
+use canonical::Variant;
 use keys::{Credentials, Secret, SigningKey, SigningKeyCache};
 use raft::metadata::KeyTable;
 use raft::state::record::Bytes16;
@@ -393,7 +393,7 @@ impl Verifier {
         let scope = &claim.scope;
         self.check_scope(scope, claim.timestamp, claim.service, error_code)?;
         canonical::check_signed_headers(head, &claim.signed_headers, claim.presigned)?;
-        self.write_canonical_request(head, claim, Reading::Standard)?;
+        self.write_canonical_request(head, claim, Variant::Standard)?;
 
         let Signer { secret, principal } =
             self.identities.find(scope.access_key, claim.token, now_s)?;
@@ -407,10 +407,10 @@ impl Verifier {
 
         // If the signature does not match, the client may have built the canonical request by other rules.
         if let Err(mismatch) = self.check_signature(head, claim, &key) {
-            let Some(reading) = Reading::alternative(head, &claim.signed_headers) else {
+            let Some(variant) = Variant::alternative(head, &claim.signed_headers) else {
                 return Err(mismatch);
             };
-            self.write_canonical_request(head, claim, reading)?;
+            self.write_canonical_request(head, claim, variant)?;
             self.check_signature(head, claim, &key)
                 .map_err(|_| mismatch)?;
         }
@@ -432,7 +432,7 @@ impl Verifier {
         &mut self,
         head: &RequestHead,
         claim: &Claim<'_>,
-        reading: Reading,
+        variant: Variant,
     ) -> Result<(), S3Error> {
         self.scratch.clear();
         canonical::request(
@@ -440,7 +440,7 @@ impl Verifier {
             &claim.signed_headers,
             claim.payload_text,
             claim.presigned,
-            reading,
+            variant,
             &mut self.scratch,
         )
     }

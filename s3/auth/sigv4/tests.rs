@@ -303,7 +303,7 @@ fn header_values_are_trimmed_joined_and_collapsed() {
         b"host;x",
         b"UNSIGNED-PAYLOAD",
         false,
-        canonical::Reading::Standard,
+        canonical::Variant::Standard,
         &mut out,
     )
     .unwrap();

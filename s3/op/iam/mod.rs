@@ -61,7 +61,7 @@ pub(super) async fn call(
 
     let parameters = Parameters(query);
     let row = action::find(&parameters.required("Action")?)?;
-    parameters.refuse_others(row)?;
+    parameters.check_names(row)?;
 
     match row.action {
         IamAction::Read(action) => {
@@ -151,7 +151,7 @@ fn write_access_key(access_key: &Created, xml: &mut Xml<'_>) {
     if let Some(secret) = &access_key.secret {
         xml.text("SecretAccessKey", &String::from_utf8_lossy(secret.expose()));
     }
-    xml.second("CreateDate", access_key.created_ms);
+    xml.whole_second("CreateDate", access_key.created_ms);
     xml.close("AccessKey");
 }
 

@@ -27,7 +27,7 @@ fn invalid(why: impl Into<String>) -> S3Error {
 
 impl Parameters<'_> {
     /// Fails if the action does not accept one of the parameters, or if a parameter is repeated.
-    pub(super) fn refuse_others(self, row: &Row) -> S3Result<()> {
+    pub(super) fn check_names(self, row: &Row) -> S3Result<()> {
         let mut seen = Vec::new();
         for (name, value) in self.0.pairs() {
             let name = String::from_utf8_lossy(name);

@@ -38,7 +38,7 @@ impl<'a> UserDescription<'a> {
         xml.text("UserName", self.name);
         xml.text("UserId", self.id);
         xml.text("Arn", &user_arn(self.path, self.name));
-        xml.second("CreateDate", self.created_ms);
+        xml.whole_second("CreateDate", self.created_ms);
         xml.close(element);
     }
 }
@@ -165,7 +165,7 @@ fn list_access_keys(
                 "Active"
             },
         );
-        xml.second("CreateDate", pair.created_ms);
+        xml.whole_second("CreateDate", pair.created_ms);
         xml.close("member");
     });
     Ok(())

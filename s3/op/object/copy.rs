@@ -126,7 +126,7 @@ impl CopyRequest {
             algorithm: algorithm.map(checksum::parse_algorithm).transpose()?,
             new_tags: tags::for_copy(ex.head)?,
             customer_key: ex.customer_key_for_write()?,
-            precondition: headers::write_precondition(ex).await?,
+            precondition: headers::checked_precondition(ex).await?,
             bucket: ex.bucket_record().await?,
             lock: ex.new_object_lock().await?,
             source: ex.copy_source()?,
@@ -163,7 +163,7 @@ impl CopyRequest {
     async fn replace_metadata(&self, ex: &mut Exchange<'_, '_>) -> S3Result<Option<Reply>> {
         // The write id of the source whose change the last attempt could not commit. A write id identifies the write
         // that created a version, so it changes whenever the object is replaced.
-        let mut refused = None;
+        let mut rejected_write_id = None;
         for attempt in 0..IN_PLACE_ATTEMPTS_MAX {
             if attempt > 0 {
                 let pause_ms = io::random_u64() % (attempt * IN_PLACE_BACKOFF_STEP_MS);
@@ -173,20 +173,24 @@ impl CopyRequest {
             let source = find_source(ex, &self.source, None).await?;
             // Called only to reject a source that is too large.
             whole_source(&source)?;
-            if self.precondition.is_some() && refused.is_some_and(|id| id != source.write_id()) {
+            if self.precondition.is_some()
+                && rejected_write_id.is_some_and(|id| id != source.write_id())
+            {
                 return Err(Code::ConditionalRequestConflict.into());
             }
 
             // If the last attempt was rejected although no other write came in between, then either the source is not
             // the current version, or versioning has been enabled. A retry cannot succeed.
-            if refused == Some(source.write_id()) || !self.can_keep_bytes(ex.service, &source) {
+            if rejected_write_id == Some(source.write_id())
+                || !self.can_keep_bytes(ex.service, &source)
+            {
                 return Ok(None);
             }
 
             if let Some(reply) = self.change_record(ex, &source).await? {
                 return Ok(Some(reply));
             }
-            refused = Some(source.write_id());
+            rejected_write_id = Some(source.write_id());
         }
         Err(Code::SlowDown.with("Other requests keep changing this object. Please try again."))
     }

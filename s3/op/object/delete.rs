@@ -40,7 +40,7 @@ pub(crate) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         return Err(conditional_delete_of_version().field("Header", "If-Match"));
     }
 
-    let mut precondition = headers::write_precondition(ex).await?;
+    let mut precondition = headers::checked_precondition(ex).await?;
     match &selector {
         Some(selector) if import::removes_marker(ex) => {
             Box::pin(import::check_marker(ex, selector)).await?

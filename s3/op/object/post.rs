@@ -259,7 +259,7 @@ async fn store(
     sizes: RangeInclusive<u64>,
 ) -> S3Result<(std::sync::Arc<VersionRecord>, Reply)> {
     check_head(ex, Operation::PutObject).await?;
-    let (new_object, customer_key) = put::describe(ex).await?;
+    let (new_object, customer_key) = put::parse_new_object(ex).await?;
 
     let declared = DeclaredDigests::from_head(ex.head)?;
     let plan = Plan {

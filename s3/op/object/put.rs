@@ -13,17 +13,17 @@ use crate::request::{checksum, object_headers, tags};
 
 /// Handles PutObject.
 pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let mut described = describe(ex).await;
-    if described.is_err() && ex.must_confirm_before(&described) {
+    let mut parsed = parse_new_object(ex).await;
+    if parsed.is_err() && ex.must_confirm_before(&parsed) {
         // The caller may have been given a permission that this node does not know about yet.
         Box::pin(ex.confirm()).await?;
-        described = Box::pin(describe(ex)).await;
-        if described.is_ok() {
+        parsed = Box::pin(parse_new_object(ex)).await;
+        if parsed.is_ok() {
             ex.access.denial.take();
         }
     }
 
-    let (new_object, customer_key) = described?;
+    let (new_object, customer_key) = parsed?;
     let destination = new_object.destination(ex)?;
     let received =
         receive::receive(ex, destination, checksum::DEFAULT, customer_key.as_ref()).await?;
@@ -32,14 +32,14 @@ pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 }
 
 /// Parses and authorises the headers of a new object. [`commit`] gives it its version id.
-pub(crate) async fn describe(
+pub(crate) async fn parse_new_object(
     ex: &Exchange<'_, '_>,
 ) -> S3Result<(Box<NewObject>, Option<CustomerKey>)> {
     let headers = Some(object_headers::stored_headers(ex.head)?);
     let storage_class = object_headers::storage_class(ex.head)?;
     let tags = tags::from_head(ex.head)?;
     let customer_key = ex.customer_key_for_write()?;
-    let precondition = import::add_to(ex, headers::write_precondition(ex).await?)?;
+    let precondition = import::add_to(ex, headers::checked_precondition(ex).await?)?;
 
     let bucket = ex.bucket_for_write().await?;
     let storage_class = storage_class.unwrap_or_else(|| bucket.default_storage_class());

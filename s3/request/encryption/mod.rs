@@ -124,7 +124,7 @@ fn missing_key_header(what: &str) -> S3Error {
     ))
 }
 
-fn invalid_method(message: &str) -> S3Result<()> {
+fn reject_method(message: &str) -> S3Result<()> {
     Err(invalid_argument(message))
 }
 
@@ -152,13 +152,13 @@ fn decode(text: &[u8]) -> Option<Zeroizing<[u8; KEY_BYTES]>> {
 /// encryption enabled.
 pub fn check_requested(head: &RequestHead, has_customer_key: bool, encrypts: bool) -> S3Result<()> {
     match head.header(METHOD) {
-        Some(_) if has_customer_key => invalid_method(
+        Some(_) if has_customer_key => reject_method(
             "Server Side Encryption with Customer provided key is incompatible with the \
              encryption method specified",
         ),
         Some(b"aws:kms" | b"aws:kms:dsse") => Err(Code::NotImplemented
             .with("Encryption with KMS keys (SSE-KMS) is not implemented: use AES256.")),
-        None | Some(b"AES256") if has_kms_headers(head) => invalid_method(
+        None | Some(b"AES256") if has_kms_headers(head) => reject_method(
             "Server Side Encryption with AWS KMS managed key requires HTTP header \
              x-amz-server-side-encryption : aws:kms",
         ),
@@ -167,7 +167,7 @@ pub fn check_requested(head: &RequestHead, has_customer_key: bool, encrypts: boo
         Some(b"AES256") => Err(Code::NotImplemented.with(
             "Encryption is not enabled on this cluster. An operator can run `hamster encrypt`.",
         )),
-        Some(_) => invalid_method("The encryption method specified is not supported"),
+        Some(_) => reject_method("The encryption method specified is not supported"),
     }
 }
 
