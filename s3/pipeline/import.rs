@@ -129,7 +129,7 @@ pub(crate) fn fields<'r>(ex: &Exchange<'r, '_>) -> S3Result<Option<Fields<'r>>> 
 fn authorise_import(ex: &Exchange<'_, '_>) -> S3Result<()> {
     if !ex.access.principal.is_administrator() {
         return Err(Code::AccessDenied
-            .with("An import needs the root credential, or an admin key without a policy."));
+            .with("An import needs the root credentials, or an admin key without a policy."));
     }
     Ok(())
 }

@@ -33,7 +33,7 @@ pub(crate) fn authorise_replication(ex: &Exchange<'_, '_>) -> S3Result<()> {
         return Ok(());
     }
     Err(Code::AccessDenied
-        .with("Changing replication needs the root credential, or an admin key without a policy."))
+        .with("Changing replication needs the root credentials, or an admin key without a policy."))
 }
 
 /// Fails unless the caller may add these rules. Rules that the bucket already has are not checked.

@@ -565,7 +565,7 @@ async fn run_handler(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let operation = ex.route.operation;
     if ex.service.metadata.has_failed_check() {
         return Err(Code::ServiceUnavailable.with(
-            "This node's metadata has failed its check. Try again. If the error persists, \
+            "This node's metadata has failed its consistency check. Try again. If the error persists, \
              run `hamster status`.",
         ));
     }

@@ -272,7 +272,7 @@ impl Service {
         }
         let is_wrong = self.has_wrong_credential.load(Ordering::Relaxed);
         is_wrong.then_some(
-            "This node was not started with the cluster's root credential. Try another node.",
+            "This node was not started with the cluster's root credentials. Try another node.",
         )
     }
 
