@@ -41,6 +41,7 @@ enum Quantifier {
 /// A request's value passes if it matches any of the policy's values.
 #[derive(Clone, Debug, PartialEq)]
 enum Test {
+    /// Also serves `StringEquals` and `Bool`, whose patterns have no wildcards.
     Like(Vec<Pattern>),
     EqualsIgnoringCase(Vec<Pattern>),
     /// The results that are accepted when the request's value is compared with a value of the

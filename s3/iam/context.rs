@@ -116,7 +116,7 @@ const KEYS: &[(&str, Key)] = &[
     ),
 ];
 
-/// The headers that are condition keys with the prefix `s3:`.
+/// The headers that describe a new object. With the prefix `s3:`, each is a condition key.
 pub const OBJECT_HEADERS: [&str; 10] = [
     "x-amz-acl",
     "x-amz-grant-full-control",

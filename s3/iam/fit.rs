@@ -20,9 +20,9 @@ use super::policy::{Holder, S3_ARN, Statement};
 use crate::name::BucketName;
 
 /// The actions for which a Deny is accepted even if its conditions can never hold, because published policies list them
-/// next to other actions. Most belong to features that Hamster does not have, so an ineffective Deny of them is
-/// harmless. The exceptions are `s3:ReplicateObject` and `s3:ReplicateDelete`, which only an explicit Allow in an
-/// access key's policy can grant to a caller who is not an admin.
+/// next to other actions. Most belong to features that Hamster does not have, and `s3:RestoreObject` changes nothing,
+/// so an ineffective Deny of them is harmless. The exceptions are `s3:ReplicateObject` and `s3:ReplicateDelete`, which
+/// only an explicit Allow in an access key's policy can grant to a caller who is not an admin.
 static NEVER_PERFORMED: LazyLock<ActionSet> = LazyLock::new(|| {
     ActionSet::matching_any(&[
         "s3:Replicate*",

@@ -2,7 +2,7 @@
 
 use super::context::Value;
 
-/// The maximum length of a name that is kept, bytes.
+/// The maximum length of a name that is kept, in bytes.
 const NAME_BYTES_MAX: usize = 255;
 
 /// A person's names, as a session token carries them. An empty name means that the provider gave a name that cannot be

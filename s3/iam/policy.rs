@@ -446,7 +446,7 @@ impl Statement {
     }
 
     /// Returns the actions that the statement can decide. A bucket's policy cannot allow the replication actions, which
-    /// can write past versions of a key, because the bucket's tenants may be able to change that policy.
+    /// can write backdated versions of an object, because the bucket's tenants may be able to change that policy.
     fn effective_actions(&self, holder: Holder<'_>) -> ActionSet {
         if self.allows && holder != Holder::Key {
             without_replication(self.actions)
@@ -590,8 +590,8 @@ fn parse_actions(
         named_actions
     };
 
-    // The replication actions can write past versions of a key. A policy must name them explicitly to grant them, and
-    // `s3:*` does not.
+    // The replication actions can write backdated versions of an object. A policy must name them explicitly to grant
+    // them, and `s3:*` does not.
     if allows {
         actions = without_replication(actions) | named_replication;
     }

@@ -121,7 +121,8 @@ pub struct Session {
     pub policy: Option<Policy>,
     /// The issuer and the audience of the web identity token.
     pub web_identity: Option<(String, String)>,
-    /// The names in the web identity token; `None` if the session has none, or began before generation 8.
+    /// The names in the web identity token; `None` if the session has none, or began before generation 8 of the
+    /// cluster's format.
     pub person: Option<Person>,
 }
 

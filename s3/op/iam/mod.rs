@@ -84,6 +84,7 @@ async fn change(
 ) -> S3Result<Reply> {
     let principal = &ex.access.principal;
     let access_key_id = principal.access_key().ok_or(Code::AccessDenied)?;
+    // The node checks the caller again, and needs its secret for that.
     let signer =
         ex.service
             .verifier
