@@ -23,7 +23,7 @@ use crate::name::BucketName;
 /// next to other actions. Most belong to features that Hamster does not have, and `s3:RestoreObject` changes nothing,
 /// so an ineffective Deny of them is harmless. The exceptions are `s3:ReplicateObject` and `s3:ReplicateDelete`, which
 /// only an explicit Allow in an access key's policy can grant to a caller who is not an admin.
-static NEVER_PERFORMED: LazyLock<ActionSet> = LazyLock::new(|| {
+static UNCHECKED_DENIES: LazyLock<ActionSet> = LazyLock::new(|| {
     ActionSet::matching_any(&[
         "s3:Replicate*",
         "s3:*ForReplication",
@@ -189,7 +189,7 @@ fn check_statement(
                 "the action \"{text}\" does not apply to any resource in the statement: {advice}"
             )));
         }
-        if !(actions & !*NEVER_PERFORMED).is_empty() {
+        if !(actions & !*UNCHECKED_DENIES).is_empty() {
             patterns.push(ActionPattern { text, actions });
         }
     }
@@ -233,7 +233,7 @@ fn check_conditions(
     let mut deniable = patterns
         .iter()
         .fold(ActionSet::default(), |all, pattern| all | pattern.actions);
-    deniable = deniable & !*NEVER_PERFORMED;
+    deniable = deniable & !*UNCHECKED_DENIES;
     // Like `deniable`, but counting only the conditions that select objects; see `selects_data`.
     let mut selectable = deniable;
 
