@@ -96,6 +96,7 @@ impl AppliedState {
             return Ok(0);
         };
 
+        // The presence byte 1 means that the id of the last entry follows.
         if let Some(rest) = row.strip_prefix(&[APPLIED_VERSION, 1])
             && let Some(last) = Cursor(rest).log_id()
         {

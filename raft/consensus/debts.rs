@@ -61,7 +61,8 @@ impl Debts {
         self.has_throttled.load(Ordering::Relaxed)
     }
 
-    /// Returns how long the next command of a throttled debtor must wait; `None` if the debtor is not throttled.
+    /// Returns how long the next command of a throttled debtor must wait, which is until the debt has fallen to
+    /// [`DEBT_TOLERANCE`]. Returns `None` if the debtor is not throttled.
     pub fn delay(&self, debtor: Debtor, now: Instant) -> Option<Duration> {
         let mut debts = self.by_debtor.lock();
         self.forget_paid(&mut debts, now);

@@ -1,7 +1,8 @@
 //! The payload of a Raft log entry: a batch of commands and the leader's [`Stamp`] (cluster time, proposer, digest).
 //!
 //! An entry is encoded as one version byte (2) and a protobuf message whose field numbers are frozen. A version 1 entry
-//! holds a single command. The commands of an entry are applied in order, and either all or none of them.
+//! holds a single command. The commands of an entry are applied in order, and their changes are written atomically.
+//! Each command has its own outcome, so the refusal of one command does not undo the others.
 //!
 //! Each entry records the latest [`generation`] that any of its commands needs. A node stops before applying an entry
 //! of an unknown generation, so it never applies a command, or writes a record, with fields that it does not know.
@@ -21,7 +22,7 @@ use crate::{Error, Result};
 
 /// The maximum overhead of an entry besides its commands: version, time, generation and stamp.
 pub const FRAME_BYTES: usize = 80;
-/// The maximum length of an encoded entry: the longest command and its frame.
+/// The maximum length of an encoded entry: the longest command, 8 bytes for its protobuf tag and length, and the frame.
 pub const MAX_ENTRY_BYTES: usize = MAX_COMMAND_BYTES + 8 + FRAME_BYTES;
 /// The maximum length of an encoded stamp.
 pub(crate) const STAMP_BYTES: usize = 56;
@@ -99,7 +100,8 @@ impl EncodedCommand {
         &self.command
     }
 
-    /// Returns the number of bytes that the command adds to an entry.
+    /// Returns the number of bytes that the command adds to an entry: one for its protobuf tag, then its length and its
+    /// encoding.
     pub fn size_bytes(&self) -> usize {
         1 + prost::length_delimiter_len(self.bytes.len()) + self.bytes.len()
     }

@@ -53,7 +53,7 @@ pub enum Outcome {
         /// The maximum number of buckets.
         limit: u64,
     },
-    /// Refused: the bucket holds versions.
+    /// Refused: the bucket holds versions, or more uploads and parts than one command may delete.
     BucketNotEmpty,
     /// Refused: the bucket would have Object Lock without versioning enabled.
     LockNeedsVersioning,
@@ -63,7 +63,7 @@ pub enum Outcome {
     ObjectLocked,
     /// Refused: the blob does not meet the cluster's encryption settings, which changed during the write.
     NotEncrypted,
-    /// Refused: a precondition requires an object, and there is none.
+    /// Refused: a precondition or a change of a version requires an object, and there is none.
     NoSuchKey,
     /// Refused: a precondition of a client's write does not hold.
     PreconditionFailed,

@@ -9,7 +9,8 @@
 //! A second thread writes the staged batches to the store ([`WriteBehind`]). It writes several batches at a time, so
 //! that they share one wake-up, and the rows that every batch changes are written only once.
 //!
-//! If the store fails, it is closed until it has been rebuilt up to the last applied entry. Any other failure is fatal.
+//! If the store fails or has a corrupt row, it is closed until it has been rebuilt up to the last applied entry. Any
+//! other failure is fatal.
 
 mod replayer;
 
@@ -543,6 +544,7 @@ impl<K: Kv> ApplyThread<K> {
         self.recent_writes.record(&batch, self.kv.sequence() + 1);
         self.kv.stage(batch);
 
+        // Pin (keep) a snapshot of the rows at exactly this entry, for the consistency check that the entry begins.
         if check_after.is_some() {
             let rows = self.boxed_snapshot();
             self.progress.durability.lock().pinned = Some(rows);

@@ -92,12 +92,14 @@ impl Clocks {
             count => (clocks[(count - 1) / 2], clocks[count / 2]),
         };
 
+        // Use this node's own clock if it is only slightly ahead of the median; see `TRANSIT_MS`.
         let at_ms = if own_ms.saturating_sub(upper_median) < TRANSIT_MS {
             upper_median.max(own_ms)
         } else {
             upper_median
         };
 
+        // If this node's clock is one of two middle clocks, compare it with the other one.
         let other_ms = if own_ms <= lower_median {
             upper_median
         } else {

@@ -1,5 +1,8 @@
 //! Monitors the Raft group's health from this node: probes the other members, tests whether reads work, and transfers
 //! leadership when this node stops, or its disk, clock or network is faulty.
+//!
+//! The responses to the probes also open the [`fence`](crate::consensus::recovery::fence), which keeps a new or copied
+//! data directory out of Raft until enough voters have answered.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -264,6 +267,7 @@ impl Monitor {
         let mut acknowledged = self.acknowledged.borrow_mut();
         let last_index = self.last_log().map_or(0, |id| id.index);
         // Ignore an index beyond this node's log: it cannot be checked, so it must not be passed on to other members.
+        // Also ignore a member number that does not fit into 16 bits, because no member has such a number.
         let plausible_indexes = state
             .acknowledged
             .range(..=u64::from(u16::MAX))
@@ -370,7 +374,8 @@ impl Monitor {
             }
 
             fence.try_open(&states);
-            // Pass the last applied entry: by the time an entry is applied, openraft has adopted the voters in it.
+            // A node that has discarded its log may campaign again once it has caught up. Pass the last applied entry:
+            // by the time an entry is applied, openraft has adopted the voters in it.
             if fence.note_log(self.raft.group.metrics().borrow_watched().last_applied) {
                 engine::reach!("resynchronised");
                 let may_campaign = !self.is_stopping.get();

@@ -37,7 +37,8 @@ pub struct ProtocolState {
     pub(super) confirmations: Confirmations,
     /// The commits that the leader must announce immediately.
     pub(super) awaited_commits: AwaitedCommits,
-    /// The members that do not vote. No commit waits for them. The set may be up to a second out of date.
+    /// The members that do not vote. No commit waits for them. Each round of membership reconciliation refreshes the
+    /// set, so it may be out of date.
     pub(super) learners: RefCell<BTreeSet<u64>>,
     /// The deadlines of commands.
     pub(super) deadlines: RefCell<Deadlines>,

@@ -16,7 +16,8 @@ pub fn has_sound_quorum(
     health_of_quorum(member, voters, states) == LinkHealth::Sound
 }
 
-/// The health of a link, worst first.
+/// The health of a link, worst first. A link is *on probation* if it works again, but has not worked for long enough to
+/// be trusted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum LinkHealth {
     Broken,

@@ -56,7 +56,9 @@ pub fn voters(members: &[Candidate<'_>], leader: u64) -> BTreeSet<u64> {
     chosen.iter().map(|member| member.number).collect()
 }
 
-/// Ranks a member as the next voter, given the voters already `chosen`. The lowest rank wins.
+/// Ranks a member as the next voter, given the voters already `chosen`. The lowest rank wins. In order of priority, the
+/// ranking prefers the leader, a member that is not out, fewer chosen voters in the member's zone, fewer on its host, a
+/// current voter, a member that is caught up, and the lower number.
 fn rank(member: &Candidate<'_>, chosen: &[&Candidate<'_>], leader: u64) -> impl Ord + use<> {
     let in_zone = chosen.iter().filter(|other| other.zone == member.zone);
     let on_host = in_zone

@@ -468,7 +468,7 @@ impl NodeInit {
         });
 
         // The apply thread answers only after it has read the cluster's state, which may reveal that the store is
-        // damaged.
+        // damaged. In that case, `heal` below rebuilds the store.
         let mut applied = self.applier.applied().await?;
         match &action {
             StartAction::New if self.config.resyncs => {}
@@ -739,6 +739,8 @@ impl Node {
         self.read_barrier().await?;
         let read_latest = || readers.read(move |view| read::incarnation(view, node));
         let mut latest = read_latest().await;
+
+        // The read fails if the store was closed as damaged. Rebuild the store, and read once more.
         if let Err(Error::Unavailable(_)) = latest {
             let _healed = self.0.checker.rebuilder.heal().await?;
             latest = read_latest().await;
@@ -766,7 +768,8 @@ impl Node {
         fence.confirm(nonce, latest.incarnation).await
     }
 
-    /// Returns the cluster's root credentials and region from the local store; `None` if no node has served S3 yet.
+    /// Returns the fingerprint of the cluster's root credentials, and its region, from the local store; `None` if no
+    /// node has served S3 yet.
     pub async fn signing(&self) -> Result<Option<SigningRecord>> {
         let readers = &self.0.readers;
         let (_, signing) = readers

@@ -2,8 +2,8 @@
 //!
 //! Apply is deterministic: an [`Applier`] reads only the store and the command, never a clock or random numbers. Every
 //! command of a known kind yields an [`Outcome`], whatever it contains. A command that may not take effect is
-//! *refused*, which is an ordinary outcome. An `Err` means that the store failed or is corrupt, or that the kind of
-//! command is unknown; the node must then stop.
+//! *refused*, which is an ordinary outcome. An `Err` means that the store failed or is corrupt, in which case the node
+//! rebuilds the store, or that the kind of command is unknown, in which case the node stops.
 //!
 //! Every command preserves these invariants (see [`key`] for the row tags):
 //! - A key with any versions has a row for its newest version. If the key has a null version that is not the newest,
@@ -214,9 +214,9 @@ pub struct Transaction<'a, R> {
 }
 
 impl<R: Reader> Transaction<'_, R> {
-    /// Executes the entry's next command, and appends its changes to `changes`. Returns `None`, and changes nothing, if
-    /// the command is a duplicate or its incarnation has ended. After an `Err` the node must stop, because the
-    /// applier's caches may be ahead of the store.
+    /// Executes the entry's next command, and appends its changes to `changes`. Returns `None`, and changes no row, if
+    /// the command is a duplicate, its incarnation has ended, or its proposer was removed. After an `Err`, the applier
+    /// must be reset before it is used again, because its caches may be ahead of the store.
     pub fn apply(
         &mut self,
         command: Command,

@@ -52,7 +52,8 @@ const ACCOUNT_ROW_BYTES: u64 = 48;
 /// The account for revocations made by keys that have exceeded their rate.
 const REVOCATIONS: &str = "(revocations)";
 
-/// Returns the lowest id that a record of this time can have, given milliseconds since 1970.
+/// Returns the lowest id that a record of this time can have, given milliseconds since 1970. Each millisecond has 1,000
+/// ids. The time is capped, so that half of the range of ids remains for later records.
 pub fn first_id_at(time_ms: u64) -> u64 {
     time_ms.min(u64::MAX / 2000) * 1000
 }
@@ -277,6 +278,8 @@ impl<R: Reader> Transaction<'_, R> {
             CommandKind::DeleteBucket(delete) => &delete.name,
             _ => return Ok(false),
         };
+
+        // The deletion of a bucket that does not exist is refused, and so stores no record.
         let Some(bucket) = self.bucket_record(name)? else {
             return Ok(true);
         };
@@ -435,7 +438,8 @@ fn ends_public_access(command: &CommandKind) -> bool {
     }
 }
 
-/// Returns the size of the keys and values of a record's two rows, bytes.
+/// Returns the size of the keys and values of a record's two rows, bytes. Each value begins with one version byte. The
+/// value of the entry also has a protobuf tag and 8 bytes, which makes 10.
 fn size_bytes(record: &AuditRecord, account: &str) -> u64 {
     let record_row = key::audit_record(record.id).len() + 1 + prost::Message::encoded_len(record);
     let entry_row = key::audit_entry(account, record.id).len() + 10;

@@ -100,7 +100,7 @@ pub struct KeyPair {
     /// The access key id, unique in the cluster.
     #[prost(string, tag = "1")]
     pub access_key_id: String,
-    /// The secret, encrypted with a key that is derived from the root credential.
+    /// The secret, encrypted with a key that is derived from the root credentials.
     #[prost(bytes = "vec", tag = "2")]
     pub encrypted_secret: Vec<u8>,
     /// The end of the grace period of these credentials, milliseconds since 1970.
@@ -186,6 +186,7 @@ impl Record for KeyRecord {
             return Err("the name is empty or too long");
         }
 
+        // Only an IAM user may have no credentials.
         let pairs_min = usize::from(self.iam.is_none());
         if !(pairs_min..=KEY_PAIRS_MAX).contains(&self.pairs.len()) {
             return Err("the number of key pairs is out of range");
@@ -395,6 +396,7 @@ impl<R: Reader> Transaction<'_, R> {
             (None, _) if old.is_some() || new.is_none() => Some(KeyRefusal::NotFound),
             (Some(_), Some(_)) if stored != old => Some(KeyRefusal::Changed),
             (Some(_), None) if expects_iam_user && stored != old => Some(KeyRefusal::Changed),
+            // The name of an IAM user must differ from all other names in more than its case.
             (None, _) if is_iam_user && index.has_name_in_any_case(&name) => {
                 Some(KeyRefusal::Changed)
             }

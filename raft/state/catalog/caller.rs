@@ -11,7 +11,7 @@ pub const ROOT_NAME: &str = "root";
 pub enum CallerKind {
     /// The change was made before generation 10, or during the upgrade to it.
     Unknown = 0,
-    /// A client with an access key, a role or the root credential.
+    /// A client with an access key, a role or the root credentials.
     Key = 1,
     /// A client without credentials.
     Anonymous = 2,

@@ -87,7 +87,8 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(settings)
     }
 
-    /// Whether new blobs meet the encryption settings. A client-provided key (SSE-C) is always accepted.
+    /// Whether new blobs meet the encryption settings: encryption is off, or the current master key wraps each data
+    /// key. A client-provided key (SSE-C) is always accepted.
     pub(crate) fn are_encrypted(&mut self, blobs: &[BlobRecord]) -> Result<bool> {
         let Some(EncryptionRecord { master, .. }) = self.encryption()? else {
             return Ok(true);
@@ -110,6 +111,7 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(Outcome::RecordChanged);
         }
 
+        // The three valid changes are, in order: enabling encryption, starting a rotation, and finishing that rotation.
         let is_valid_transition = match (from, to.retiring) {
             (None, None) => true,
             (

@@ -134,7 +134,8 @@ impl TransitionAction {
 pub enum Position {
     /// The version is the newest.
     Current {
-        /// The key has no other version.
+        /// Whether the key has no other version. The rules need this only for a delete marker, and apply determines it
+        /// only for a delete marker.
         is_only: bool,
     },
     /// A newer version exists.
@@ -178,6 +179,8 @@ impl LifecycleRule {
             })
     }
 
+    /// Returns when the rule expires a version, milliseconds since 1970; `None` if it does not. A current delete marker
+    /// expires only if it is its key's only version: immediately with `removes_markers`, and otherwise by its age.
     fn due_ms(&self, version: &VersionRecord, position: Position) -> Option<u64> {
         let by_age = self.days.map(|days| after_days(version.modified_ms, days));
         match position {
@@ -476,7 +479,7 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(refusal);
         }
 
-        // Keep a version until it has reached all replicas.
+        // Keep a version until it has reached all replicas. The statuses above `Completed` are `Pending` and `Failed`.
         let status = replication_status(&self.rows, &bucket, &command.key, &version)?;
         if status > Some(ReplicationStatus::Completed) {
             engine::reach!("expiry-awaits-replication");
@@ -590,7 +593,8 @@ impl<R: Reader> Transaction<'_, R> {
         };
 
         // Walk towards the newest version. The first successor shows when the version became noncurrent. Stop once
-        // enough newer objects are counted for every rule.
+        // enough newer objects are counted for every rule. The newest version has a different row key, so the walk ends
+        // without counting it.
         let max_kept_versions = rules.max_noncurrent_kept();
         let mut next = version.newer;
         let mut since_ms = None;

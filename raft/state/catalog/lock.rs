@@ -67,6 +67,8 @@ impl DefaultRetention {
         /// Days from 0000-03-01 to 1970-01-01. Years are counted from 1 March, so that the leap day comes last.
         const EPOCH_DAY: u64 = 719_468;
 
+        // Find the year of the start. Dividing by the mean length of a year over 400 years gives that year or the year
+        // before.
         let day = start_ms / DAY_MS + EPOCH_DAY;
         let estimate = day * 400 / first_day(400);
         let year = estimate + u64::from(first_day(estimate + 1) <= day);

@@ -21,7 +21,8 @@ pub struct ConsumerRecord {
     /// The replication rule; `None` for notifications.
     #[prost(message, optional, tag = "4")]
     pub rule: Option<ReplicationRule>,
-    /// The last event that the consumer must handle. It is set once the consumer's rule or bucket has been deleted.
+    /// The last event that the consumer must handle. It is set once the consumer's rule or bucket has been deleted. For
+    /// replication, which stops immediately, it is then 0.
     #[prost(uint64, optional, tag = "5")]
     pub end: Option<u64>,
     /// The node that has claimed the consumer.
@@ -39,7 +40,8 @@ pub struct ConsumerRecord {
     /// The number of the consumer's `r/` rows in the state [`DeferredState::Failed`].
     #[prost(uint64, tag = "10")]
     pub failed: u64,
-    /// The cluster's epoch when the consumer was created, or when an operator last acknowledged its gaps.
+    /// The cluster's [epoch](crate::state::record::SettingsRecord::epoch) when the consumer was created, or when an
+    /// operator last acknowledged its gaps. If the cluster's epoch differs, a recovery may have lost events.
     #[prost(uint32, tag = "11")]
     pub epoch: u32,
     /// An operator has discarded the notifications up to this sequence number, so the owner deletes their rows.
@@ -280,7 +282,8 @@ pub struct Verification {
     pub differing_keys: Vec<String>,
 }
 
-/// Why replication has deferred a version. The numbers are part of row keys.
+/// Why replication has deferred a version. A deferred notification is always `Failed`. The numbers are part of row
+/// keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum DeferredState {

@@ -138,8 +138,8 @@ pub struct Requester {
     /// The request's `x-amz-request-id`.
     #[prost(string, tag = "3")]
     pub request_id: String,
-    /// [`EventKind::Post`] or [`EventKind::Copy`] if the request was a form upload or a CopyObject. These requests use
-    /// the same command as a PUT, so apply cannot otherwise distinguish them.
+    /// [`EventKind::Post`] or [`EventKind::Copy`] if the request was a form upload or a CopyObject. A form upload, and
+    /// a CopyObject that copies the bytes, use the same command as a PUT, so apply cannot otherwise distinguish them.
     #[prost(enumeration = "EventKind", tag = "4")]
     pub creation: i32,
 }
@@ -176,7 +176,7 @@ pub struct EventRecord {
     /// If the event deleted the key's newest version, the version that has become the newest.
     #[prost(message, optional, tag = "6")]
     pub uncovered: Option<VersionSummary>,
-    /// The request; `None` for a change by a lifecycle rule.
+    /// The request; `None` if no S3 request made the change, as for a change by a lifecycle rule.
     #[prost(message, optional, tag = "7")]
     pub requester: Option<Requester>,
     /// The consumers that must handle the event. Watchers see every event.

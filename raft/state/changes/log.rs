@@ -116,7 +116,7 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(None);
         }
 
-        // A form upload or a CopyObject uses the same command as a PUT, so take the kind of event from the request.
+        // A form upload or a CopyObject may use the same command as a PUT, so take the kind of event from the request.
         let requester = self.requester.take();
         let kind = match requester.as_ref().map(Requester::creation) {
             Some(creation) if kind == EventKind::Put && creation.creates_object() => creation,

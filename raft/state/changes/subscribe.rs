@@ -164,7 +164,8 @@ impl<R: Reader> Transaction<'_, R> {
         self.rows.put(key::consumer(consumer.id), consumer.to_row());
     }
 
-    /// Returns a refusal if a bucket cannot get a new consumer for each of these targets.
+    /// Returns a refusal if a bucket cannot get a new consumer for each of these targets. With `needs_s3`, the targets
+    /// must be S3 servers, for replication. Otherwise they must receive notifications.
     fn refuse_consumers(
         &mut self,
         bucket: &str,

@@ -20,7 +20,7 @@ pub struct TargetRecord {
     /// The CA certificates for TLS connections to the server, in PEM; empty to use the system's certificates.
     #[prost(string, tag = "5")]
     pub ca: String,
-    /// The secrets, encrypted with a key that is derived from the root credential.
+    /// The secrets, encrypted with a key that is derived from the root credentials.
     #[prost(bytes = "vec", tag = "6")]
     pub encrypted_secrets: Vec<u8>,
     /// The buckets for which callers who are not administrators may send notifications to this target; `*` stands for

@@ -161,8 +161,8 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(Outcome::Done)
     }
 
-    /// Records that a node which holds the CA's key has left the cluster. Call it after the node's member record has
-    /// been changed.
+    /// Records that a node which holds the CA's key has left the cluster. A new CA that is still in the trust phase is
+    /// abandoned, because the node may hold its key too. Call this after the node's member record has been changed.
     pub(crate) fn expose_ca(&mut self) -> Result<()> {
         let mut ca = CaRecord {
             is_exposed: true,

@@ -98,6 +98,7 @@ impl Census {
                 changed.iter().collect()
             };
 
+        // Write at least one row, because the totals must be stored even if there are no counts.
         let mut rows = Vec::new();
         for row_counts in counts
             .chunks(CENSUS_ROW_COUNTS)
@@ -142,7 +143,8 @@ impl Census {
 
 /// Whether removing the `leaving` drives may make a group's blobs unreadable. That is the case if those drives hold one
 /// of the group's shards, and fewer than k intact shards are on the other `available` drives. `exists` returns whether
-/// a drive is still part of the cluster.
+/// a drive is still part of the cluster. A group with fewer than k shards on existing drives is already lost, and does
+/// not count.
 ///
 /// The intact stripes of a damaged shard can still be read. For a group with damage, this function may therefore return
 /// true although the blobs would stay readable. Only reading the shards gives the exact answer

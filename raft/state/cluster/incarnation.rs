@@ -169,7 +169,9 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(false);
         }
 
-        // Earlier releases proposed each command only once, and their ids have no origin.
+        // An id without an origin cannot be checked for duplicates. Earlier releases, which proposed each command only
+        // once, used such ids. A few internal commands that are harmless to repeat, such as `StartIncarnation`, still
+        // have an id of all zeros.
         let Some((origin, number)) = Origin::of(command_id.to_bytes()) else {
             return Ok(true);
         };

@@ -363,8 +363,8 @@ impl<R: Reader> Transaction<'_, R> {
         &mut self.applier.derived.census.totals
     }
 
-    /// Whether a drive may receive shards, which it may unless it was removed. Before the first member record exists,
-    /// any drive may receive shards.
+    /// Whether a drive is part of the cluster, in whatever state. Before the first member record exists, this is true
+    /// of every drive.
     pub(crate) fn exists(&self, drive: DriveId) -> bool {
         let layout = &self.applier.derived.layout;
         layout.drives().is_empty() || layout.position(drive).is_some()

@@ -1,8 +1,9 @@
 //! Adds up the time for which a node or a drive has been down, to decide when to mark it out. This module does no I/O.
 //!
-//! Downtime adds to the total, and uptime subtracts from it at half that rate. A node or drive that
-//! flaps is therefore marked out if it is down for more than a third of the time. The leader saves
-//! the total in the member's record, and the next leader resumes from there.
+//! Downtime adds to the total, and uptime subtracts from it at half that rate. The node or drive is marked out once the
+//! total exceeds the *out delay*, which is a setting of the cluster. A node or drive that flaps is therefore marked out
+//! if it is down for more than a third of the time. The leader saves the total in the member's record, and the next
+//! leader resumes from there.
 
 use std::time::Duration;
 

@@ -57,8 +57,8 @@ impl ReleasedBlob {
     }
 }
 
-/// A `g/` row. Its key is the id of the first blob that it originally listed. Blobs are removed from the row once their
-/// shards are deleted.
+/// A `g/` row. Its key is the id of the first blob that it originally listed, unless the row lists shards that a move
+/// or a rebuild has replaced. Blobs are removed from the row once their shards are deleted.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ReclaimRecord {
     /// The blobs.

@@ -84,9 +84,9 @@ pub struct Circumstances {
 /// record, which gets this `nonce`. `end` is the term and the index of the last log entry that the rows include, and
 /// `now_ms` is the current time.
 ///
-/// The other members become *detached*: they are left out until they are readmitted. They are also set to draining, so
-/// that the survivor can accept writes on its own. Their shards count again once they are readmitted. Members that were
-/// joining or leaving are removed.
+/// The other members become *detached*: they cannot connect until they are readmitted. They are also set to draining,
+/// so that the survivor can accept writes on its own. Their shards count again once they are readmitted. Members that
+/// were joining or leaving are removed.
 pub fn refound(
     rows: &impl Reader,
     survivor: &Member,

@@ -15,14 +15,14 @@ use crate::state::kv::Reader;
 use crate::state::record::{MemberState, Record, SettingsRecord, SigningRecord};
 use crate::state::{key, read};
 
-/// Replaces a member's legacy fingerprint of the root credential, in every record that has it. The command does not
+/// Replaces a member's legacy fingerprint of the root credentials, in every record that has it. The command does not
 /// contain the legacy fingerprint, so that the fingerprint is not written to the log again.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct ConvertFingerprint {
     /// The member's number.
     #[prost(uint32, tag = "1")]
     pub node: u32,
-    /// The stretched fingerprint of the root credential with which the member was started.
+    /// The stretched fingerprint of the root credentials with which the member was started.
     #[prost(fixed64, tag = "2")]
     pub fingerprint: u64,
 }
@@ -68,7 +68,7 @@ impl<R: Reader> Transaction<'_, R> {
             self.rows.put(key::SIGNING.to_vec(), agreed.to_row());
         }
 
-        // Members that had the same credential, but fingerprints of different kinds, may agree only now.
+        // Members that had the same credentials, but fingerprints of different kinds, may agree only now.
         self.agree_on_signing(&members, changes)?;
         changes.push(Change::Members(Arc::new(members)));
         Ok(Outcome::Done)

@@ -313,7 +313,7 @@ pub struct ChangeSettings {
     /// Starts (`true`) or cancels a scrub of all drives at full rate.
     #[prost(bool, optional, tag = "8")]
     pub scrub: Option<bool>,
-    /// The time between two backups, milliseconds.
+    /// The longest time between two checkpoints of the metadata, milliseconds.
     #[prost(uint64, optional, tag = "9")]
     pub backup_interval_ms: Option<u64>,
     /// Confirms the last recovery.

@@ -369,7 +369,7 @@ commands! {
     /// Completes the usage of a tenant or a folder: [`Outcome::Done`].
     CountPrefix(Box<CountPrefix>) = 66, since QUOTA_GENERATION, Cluster, Internal, known, no_blob, undescribed
         => Ok(transaction.count_prefix(&command));
-    /// Replaces a legacy fingerprint of the root credential: [`Outcome::Done`].
+    /// Replaces a legacy fingerprint of the root credentials: [`Outcome::Done`].
     ConvertFingerprint(ConvertFingerprint) = 67, since STRETCHED_ROOT_GENERATION, Cluster, Internal, known, no_blob, undescribed
         => transaction.convert_fingerprint(command, changes);
     /// Makes the mirrors drop the earlier ciphertexts of secrets: [`Outcome::Done`].

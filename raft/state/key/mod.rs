@@ -62,7 +62,7 @@ pub const TAG_VERSION_PART: u8 = b'w';
 pub const TAG_NULL: u8 = b'n';
 /// Tag of upload and part rows.
 pub const TAG_UPLOAD: u8 = b'u';
-/// Tag of credential rows.
+/// Tag of the rows of access keys and roles.
 pub const TAG_CREDENTIAL: u8 = b'k';
 /// Tag of reclaim rows.
 pub const TAG_RECLAIM: u8 = b'g';
@@ -79,7 +79,7 @@ pub const TAG_RETAINED_BLOB: u8 = b'x';
 pub const APPLIED: &[u8] = b"sapplied";
 /// The row of the running hash of applied entries.
 pub const DIGEST: &[u8] = b"sdigest";
-/// The row of the cluster's root credential and region.
+/// The row of the fingerprint of the cluster's root credentials, and of its region.
 pub const SIGNING: &[u8] = b"ssigning";
 /// The row of the rotation of the cluster's CA.
 pub const CA: &[u8] = b"sca";
@@ -222,6 +222,7 @@ impl<'a> Name<'a> {
         row
     }
 
+    /// Returns the key's row prefix with this tag, with capacity for `spare` further bytes.
     fn prefix(self, tag: u8, spare: usize) -> Vec<u8> {
         let mut row = Vec::with_capacity(3 + self.bucket.len() + self.key.len() + spare);
         row.push(tag);
@@ -248,7 +249,7 @@ pub(crate) fn in_bucket(tag: u8, bucket: &str) -> Vec<u8> {
     row
 }
 
-/// The `g/` row of the blobs to reclaim, the first of which has this data id.
+/// The `g/` row with this id, which is usually the data id of its first blob.
 pub fn reclaim(data_id: Bytes16) -> Vec<u8> {
     let mut row = Vec::with_capacity(17);
     row.push(TAG_RECLAIM);

@@ -156,6 +156,8 @@ impl<R: Reader> Transaction<'_, R> {
         let Some(mut history) = history.filter(|history| history.has_view(undo_s)) else {
             return Ok(false);
         };
+
+        // If the version's last undo record is an earlier one that has been purged, no view shows the version any more.
         let is_new_undo_record = undo_s != version.undo_s;
         if !is_new_undo_record && self.is_purged(name, undo_s)? {
             return Ok(false);

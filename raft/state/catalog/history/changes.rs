@@ -127,7 +127,8 @@ impl Effect {
 }
 
 impl KeyChange {
-    /// Reads the change from the value of a key's undo record; `None` if the undo record was purged.
+    /// Reads the change from the value of a key's undo record. Returns `None` if the undo record has neither a change
+    /// nor an object: it was purged, or was written before generation 10 for a key without an object.
     pub(crate) fn of_undo_record(
         key: &str,
         second: u64,

@@ -268,6 +268,8 @@ pub fn versions(
         _ => scan.after_marker(),
     };
 
+    // The scan reads one row beyond a truncated page. If that row is an older version, the page ends inside a key's
+    // versions.
     let mut ends_inside_key = false;
     let page = scan.run(reader, cursor, start, |key, older, value| {
         ends_inside_key = !older.is_empty();
@@ -488,7 +490,8 @@ struct BucketScan<'a> {
 }
 
 impl BucketScan<'_> {
-    /// Returns the first row key after the marker's rows.
+    /// Returns the first row key after the marker's rows. In those rows a NUL follows the marker, so the result is the
+    /// marker followed by the byte 1.
     fn after_marker(&self) -> Vec<u8> {
         // No key contains a NUL, so the keys after `a\0b` are the keys after `a`.
         let marker = self.query.marker.split('\0').next().unwrap_or_default();

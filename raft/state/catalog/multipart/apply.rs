@@ -206,6 +206,8 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(Outcome::NoSuchBucket);
         };
 
+        // Look for a repeated request before reporting a failed precondition, because the version that the first
+        // request wrote may be the reason why the precondition fails.
         let (state, refused) =
             self.state_for_write(name, &bucket, command.precondition.as_ref())?;
         let Some(upload) = self.record::<UploadRecord>(&name.upload(command.upload_id))? else {

@@ -288,6 +288,7 @@ impl<R: Reader> Transaction<'_, R> {
                 version.tags = new.tags;
                 version.grants = new.grants;
             }
+            // The two remaining changes need Object Lock.
             _ if bucket.object_lock.is_none() => return Ok(Outcome::NoObjectLock),
             VersionChange::Retention(ChangeRetention {
                 retention,

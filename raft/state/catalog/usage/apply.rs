@@ -212,6 +212,8 @@ impl<R: Reader> Transaction<'_, R> {
         self.refuse_write_over_quota(name, bucket, change)
     }
 
+    /// Whether the usage of a key's bucket, tenant or folder exceeds its quota, so that the quota would not allow
+    /// growing from nothing to that usage.
     fn is_above_quota(&self, name: Name<'_>) -> bool {
         let is_above = |quota: Quota, usage: Usage| !quota.allows(Usage::default(), usage);
         let cached = self.applier.usages.by_bucket.get(name.bucket());

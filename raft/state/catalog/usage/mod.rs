@@ -5,12 +5,13 @@
 //! A bucket's record is a `s/usage` row. [`prefix`] has the records of tenants and folders, and [`charge`] defines how
 //! much each kind of row counts.
 //!
-//! A record that is newer than some of its rows starts as a difference. It is *counted* once a background job has added
-//! the usage of those older rows.
+//! If a record is created after some of the rows that it covers, it first holds only the change in usage since its
+//! creation. It is *counted* once a background job has added the usage of those older rows.
 //!
 //! Invariants:
 //! - Once a record is counted, its usage equals the sum of the charges of its rows.
-//! - A write that adds nothing is allowed even above a quota. Deleting an object is allowed too.
+//! - A write that adds nothing is allowed even above a quota. Deleting an object is allowed too, unless its delete
+//!   marker would add to a history that has reached twice its quota.
 
 mod apply;
 pub(crate) mod charge;

@@ -199,6 +199,8 @@ impl<R: Reader> Transaction<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<Arc<VersionRecord>> {
         let versioning = state.versioning;
+
+        // An imported version does not get the bucket's default retention, unless it is a replica.
         let keeps_its_lock = state.imported_ms.is_some() && state.replica.is_none();
         if !version.is_delete_marker() && !keeps_its_lock {
             version.lock = self.lock_of_new(bucket, version.lock);

@@ -20,7 +20,8 @@ pub enum VersionKind {
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct VersionRecord {
     /// The version's id, as in the row's key. Apply chooses it, so that the ids of a key ascend in the order of their
-    /// commits. If the version is null or has an alias, clients see this id only as a list marker.
+    /// commits; only a replica keeps the id from its source. If the version is null or has an alias, clients see this
+    /// id only as a list marker.
     #[prost(message, required, tag = "1")]
     pub version_id: Bytes16,
     /// Whether clients know this version as `null`, because it was written while the bucket did not
@@ -30,7 +31,8 @@ pub struct VersionRecord {
     /// The stored [`VersionKind`]; read it with `kind()`.
     #[prost(enumeration = "VersionKind", tag = "3")]
     pub kind: i32,
-    /// When the version became visible, milliseconds since 1970. Set by apply.
+    /// When the version became visible, milliseconds since 1970. An imported version or a replica keeps the time from
+    /// its source. Set by apply.
     #[prost(uint64, tag = "4")]
     pub modified_ms: u64,
     /// Bytes of the object: the sum of its blobs' sizes.

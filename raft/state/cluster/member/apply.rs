@@ -191,7 +191,8 @@ impl<R: Reader> Transaction<'_, R> {
         } = reported;
         self.use_token(command, number);
 
-        // A new key means that the member's data directory was lost, together with its copy of the CA's key.
+        // A new key means that the member's data directory was lost. That directory had a copy of the CA's key, which
+        // therefore counts as exposed.
         let has_new_key = public_key != record.public_key;
         let record = MemberRecord {
             public_key,
@@ -246,7 +247,7 @@ impl<R: Reader> Transaction<'_, R> {
             reported.generation
         };
         if is_legacy(generation) {
-            // Version 0.2 dropped this field.
+            // Version 0.2 did not store this field, and replaying its entries must produce the same rows.
             for drive in &mut reported.drives {
                 drive.file_system = 0;
             }
@@ -445,8 +446,8 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(())
     }
 
-    /// Adopts a root credential and region for the cluster, once all members that serve S3 and are not out have been
-    /// started with the same values.
+    /// Adopts the root credentials' fingerprint and the region for the cluster, once all members that serve S3 and are
+    /// not out have been started with the same values.
     pub(crate) fn agree_on_signing(
         &mut self,
         members: &[Member],
@@ -538,6 +539,7 @@ fn merge_drives(recorded_drives: &[DriveRecord], reported: Vec<DriveRecord>) -> 
             });
         }
 
+        // A node reports a missing drive with a capacity of 0. Such a drive keeps its recorded capacity.
         if reported_drive.capacity_bytes == 0 {
             continue;
         }
@@ -564,7 +566,7 @@ fn merge_drives(recorded_drives: &[DriveRecord], reported: Vec<DriveRecord>) -> 
 
 /// If a report retires exactly one drive, returns the stored class that an operator chose for that drive, so that a new
 /// drive can inherit it. A controller that hid the class of the old drive also hides the class of its replacement. The
-/// data directory does not count.
+/// data directory, which is drive 0, does not count.
 fn class_of_replaced(recorded_drives: &[DriveRecord], reported: &[DriveRecord]) -> i32 {
     let is_replaced = |old: &&DriveRecord| {
         let is_retired_now = |new: &DriveRecord| new.number == old.number && new.is_retired;

@@ -1,5 +1,5 @@
-//! Membership records: the cluster's nodes (`s/member` rows), used join tokens (`s/token` rows), and the agreed root
-//! credential and region (`s/signing` row).
+//! Membership records: the cluster's nodes (`s/member` rows), used join tokens (`s/token` rows), and the agreed
+//! fingerprint of the root credentials with the region (`s/signing` row).
 
 use crate::state::record::{Bytes16, Record, StoredDriveClass};
 
@@ -18,8 +18,8 @@ pub enum MemberState {
     /// The member was admitted but has never served. It follows the log, and counts for neither
     /// quorum nor profile.
     Joining = 4,
-    /// An operator has removed the member. It holds no shards, and becomes `Removed` once it has
-    /// given up its vote.
+    /// An operator has removed the member. Its drives are no longer used, and it becomes `Removed` once it has given up
+    /// its vote.
     Leaving = 5,
 }
 
@@ -112,7 +112,8 @@ pub struct MemberRecord {
     /// releases, until the node next starts.
     #[prost(bytes = "vec", tag = "12")]
     pub public_key: Vec<u8>,
-    /// The root credential and region with which the member last started; `None` if it does not serve S3.
+    /// The fingerprint of the root credentials, and the region, with which the member last started; `None` if it does
+    /// not serve S3.
     #[prost(message, optional, tag = "13")]
     pub signing: Option<SigningRecord>,
     /// The member's drives, including removed ones. Empty until the member first starts.
@@ -136,13 +137,13 @@ pub struct MemberRecord {
 }
 
 impl MemberRecord {
-    /// Whether the holder of this public key may act as the member. The key must be the pinned key, and the member must
-    /// not have been removed.
+    /// Whether the holder of this public key may act as the member. The key must be the recorded `public_key`, and the
+    /// member must not have been removed.
     pub fn admits(&self, public_key: &[u8]) -> bool {
         self.state() != MemberState::Removed && self.public_key == public_key
     }
 
-    /// Whether `key` is the pinned key, or no key is pinned yet.
+    /// Whether `key` is the recorded `public_key`, or no key is recorded yet.
     pub fn has_key(&self, key: &[u8]) -> bool {
         self.public_key.is_empty() || self.public_key == key
     }
@@ -170,7 +171,7 @@ impl MemberRecord {
 /// How clients sign their requests. The `s/signing` row holds the last value on which all members agreed.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct SigningRecord {
-    /// The fingerprint of the root credential.
+    /// The fingerprint of the root credentials.
     #[prost(fixed64, tag = "1")]
     pub credential: u64,
     /// The region.
