@@ -40,7 +40,7 @@ pub(crate) fn write_abort_headers(
     lines: &mut ResponseHead<'_>,
 ) {
     if let Some((lifecycle, key)) = lifecycle_and_key(ex)
-        && let Some((due_ms, rule)) = lifecycle.abortion(key, created_ms)
+        && let Some((due_ms, rule)) = lifecycle.upload_expiry(key, created_ms)
     {
         lines
             .header("x-amz-abort-date", date(due_ms))

@@ -207,10 +207,12 @@ impl Incoming {
     /// Fails if the chunk's header is invalid, or the temporary file cannot be created.
     pub async fn begin(chunk: &SnapshotChunk, dir: &std::path::Path) -> io::Result<Incoming> {
         if chunk.length > LENGTH_MAX {
-            return Err(invalid("the snapshot's length exceeds the limit of 1 TiB"));
+            return Err(invalid_data(
+                "the snapshot's length exceeds the limit of 1 TiB",
+            ));
         }
-        let applied =
-            AppliedState::from_row(&chunk.applied).map_err(|error| invalid(&error.to_string()))?;
+        let applied = AppliedState::from_row(&chunk.applied)
+            .map_err(|error| invalid_data(&error.to_string()))?;
 
         let rows = Spool::create(dir).await?;
         Ok(Incoming {
@@ -251,6 +253,6 @@ impl Incoming {
     }
 }
 
-fn invalid(why: &str) -> io::Error {
+fn invalid_data(why: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.to_owned())
 }

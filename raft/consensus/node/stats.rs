@@ -84,7 +84,7 @@ impl Node {
         let time = self.0.raft.time();
         let voter_sets = metrics.membership_config.membership().get_joint_config();
         let mut durability = self.0.checker.stats();
-        self.0.mirrors.describe(&mut durability);
+        self.0.mirrors.add_to_stats(&mut durability);
 
         Stats {
             durability,

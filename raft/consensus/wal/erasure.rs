@@ -67,7 +67,7 @@ impl Wal {
         {
             // A segment that is being prepared counts as old, because it may be a recycled segment that has not been
             // zeroed.
-            let mut state = self.usable()?;
+            let mut state = self.state_unless_failed()?;
             state.erasure = Erasure {
                 first_new_id: state.next_id + u64::from(self.0.preparing.get()),
                 removes_spares: false,
@@ -76,9 +76,9 @@ impl Wal {
 
         // A batch switches away from an old segment if the next segment is ready. If the log is idle, rewriting the
         // commit marker forces a batch.
-        while !self.usable()?.writes_to_new_segment() {
-            if self.usable()?.next.is_some() {
-                self.usable()?.committed_dirty = true;
+        while !self.state_unless_failed()?.writes_to_new_segment() {
+            if self.state_unless_failed()?.next.is_some() {
+                self.state_unless_failed()?.committed_dirty = true;
                 self.flush().await?;
             } else {
                 self.wait_for_files().await?;
@@ -100,13 +100,13 @@ impl Wal {
     /// # Errors
     /// Fails like [`Wal::begin_erasure`]. Also fails if an old segment has entries that have not been purged.
     pub async fn finish_erasure(&self) -> io::Result<()> {
-        self.usable()?.erasure.removes_spares = true;
+        self.state_unless_failed()?.erasure.removes_spares = true;
         self.release_purged();
-        while self.usable()?.has_old_spare() || self.0.preparing.get() {
+        while self.state_unless_failed()?.has_old_spare() || self.0.preparing.get() {
             self.wait_for_files().await?;
         }
 
-        let state = self.usable()?;
+        let state = self.state_unless_failed()?;
         let oldest = state.segments.front();
         if oldest.is_some_and(|segment| state.erasure.is_old(segment.id)) {
             return Err(io::Error::other("cannot erase entries that are not purged"));

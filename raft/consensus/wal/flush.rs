@@ -30,7 +30,7 @@ struct Batch {
 impl Wal {
     /// Writes pending records in batches, until the executor stops or a write fails.
     pub(super) async fn flush_loop(self) {
-        while self.usable().is_ok() {
+        while self.state_unless_failed().is_ok() {
             self.0.work.wait().await;
             while let Some(batch) = self.take_batch() {
                 let result = if batch.records.is_empty() {
@@ -296,7 +296,7 @@ impl Wal {
         // Wait for the next segment. On a full disk, keep retrying until space is freed.
         let mut waited = false;
         let blank = loop {
-            let blank = self.usable()?.next.take();
+            let blank = self.state_unless_failed()?.next.take();
             if let Some(blank) = blank {
                 break blank;
             }
@@ -307,7 +307,7 @@ impl Wal {
             }
             self.prepare_next();
             self.0.prepared.wait().await;
-            if self.usable()?.next.is_none() && !self.0.preparing.get() {
+            if self.state_unless_failed()?.next.is_none() && !self.0.preparing.get() {
                 engine::reach!("wal-waits-for-space");
                 sleep(DISK_FULL_PAUSE).await;
             }

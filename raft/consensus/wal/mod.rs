@@ -330,7 +330,7 @@ impl Wal {
         done: IOFlushed<TypeConfig>,
     ) -> io::Result<()> {
         {
-            let mut state = self.usable()?;
+            let mut state = self.state_unless_failed()?;
             for entry in entries {
                 state
                     .index
@@ -419,7 +419,7 @@ impl Wal {
 
     /// Saves the vote, and returns once it is durable.
     pub async fn save_vote(&self, vote: Vote) -> io::Result<()> {
-        self.usable()?.index.vote = Some(vote);
+        self.state_unless_failed()?.index.vote = Some(vote);
         self.write(Some(LogRecord::Vote(vote))).await
     }
 
@@ -432,14 +432,14 @@ impl Wal {
 
     /// Drops the entries after `last`, and returns once the truncation is durable.
     pub async fn truncate_after(&self, last: Option<LogId>) -> io::Result<()> {
-        self.usable()?.index.truncate_after(last);
+        self.state_unless_failed()?.index.truncate_after(last);
         self.write(Some(LogRecord::Truncate(last))).await
     }
 
     /// Drops the entries up to `upto`, which a snapshot covers, and returns once the purge is durable.
     pub async fn purge(&self, upto: LogId) -> io::Result<()> {
         engine::reach!("wal-purged");
-        self.usable()?.index.purge(upto);
+        self.state_unless_failed()?.index.purge(upto);
         self.write(Some(LogRecord::Purge(upto))).await?;
 
         // Recycle segments only after the purge marker is durable. Otherwise a crash could leave a log whose first
@@ -476,7 +476,7 @@ impl Wal {
     async fn write(&self, record: Option<LogRecord>) -> io::Result<()> {
         let (sender, receiver) = oneshot();
         {
-            let mut state = self.usable()?;
+            let mut state = self.state_unless_failed()?;
             if let Some(record) = record {
                 state.push(record);
             }
@@ -492,7 +492,7 @@ impl Wal {
         }
     }
 
-    fn usable(&self) -> io::Result<std::cell::RefMut<'_, LogState>> {
+    fn state_unless_failed(&self) -> io::Result<std::cell::RefMut<'_, LogState>> {
         let state = self.0.state.borrow_mut();
         match &state.failed {
             Some(why) => Err(io::Error::other(why.clone())),

@@ -287,7 +287,7 @@ impl Wal {
     }
 
     fn first_sealed_in(&self, verification: Verification) -> Option<(Sealed, Rc<File>)> {
-        let state = self.usable().ok()?;
+        let state = self.state_unless_failed().ok()?;
         let mut pairs = state.segments.iter().zip(state.segments.iter().skip(1));
         let (segment, next) = pairs.find(|(segment, next)| {
             segment.verification == verification && next.first_sequence < state.sequence

@@ -183,7 +183,7 @@ impl AuditRecord {
             CommandKind::ChangeKey(change) => match (&change.old, &change.new) {
                 (_, None) => true,
                 (Some(old), Some(new)) => {
-                    takes_from_iam_user(old, new) || (new.is_disabled && !old.is_disabled)
+                    revokes_from_iam_user(old, new) || (new.is_disabled && !old.is_disabled)
                 }
                 (None, Some(_)) => false,
             },
@@ -224,7 +224,7 @@ impl AuditRecord {
 
 /// Whether a change deletes or deactivates credentials of an IAM user, or deletes one of the user's policies. Each of
 /// those was added by an earlier audited change.
-fn takes_from_iam_user(old: &KeyRecord, new: &KeyRecord) -> bool {
+fn revokes_from_iam_user(old: &KeyRecord, new: &KeyRecord) -> bool {
     let Some((old_user, new_user)) = old.iam.as_ref().zip(new.iam.as_ref()) else {
         return false;
     };

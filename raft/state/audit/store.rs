@@ -321,7 +321,7 @@ impl<R: Reader> Transaction<'_, R> {
             let own_bytes = self.audit_account(name)?.unwrap_or_default().size_bytes;
             let needed_bytes = size_bytes + account_row_bytes(name);
 
-            let loser = if own_bytes.saturating_add(size_bytes) > limit_bytes / SHARES {
+            let account_to_shrink = if own_bytes.saturating_add(size_bytes) > limit_bytes / SHARES {
                 Some(name.to_owned())
             } else if totals.size_bytes.saturating_add(needed_bytes) > limit_bytes {
                 let index = match &mut self.applier.audit_accounts {
@@ -332,8 +332,10 @@ impl<R: Reader> Transaction<'_, R> {
             } else {
                 None
             };
-            let Some(loser) = loser else { break };
-            self.remove_oldest_audit_record(totals, &loser)?;
+            let Some(account_to_shrink) = account_to_shrink else {
+                break;
+            };
+            self.remove_oldest_audit_record(totals, &account_to_shrink)?;
         }
         Ok(())
     }

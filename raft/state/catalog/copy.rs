@@ -289,7 +289,7 @@ impl<R: Reader> Transaction<'_, R> {
             let is_in_its_class =
                 blob.has_other_class == self.has_other_class(storage_class, blob.size);
             // Key rotation scans the rows only once, and may already have passed the row of the new owner.
-            let has_current_key = self.are_encrypted(std::slice::from_ref(blob))?;
+            let has_current_key = self.meet_encryption_settings(std::slice::from_ref(blob))?;
             if blob.damaged != 0 || !is_in_its_class || !has_current_key {
                 return Ok(None);
             }

@@ -89,7 +89,7 @@ impl<R: Reader> Transaction<'_, R> {
 
     /// Whether new blobs meet the encryption settings: encryption is off, or the current master key wraps each data
     /// key. A client-provided key (SSE-C) is always accepted.
-    pub(crate) fn are_encrypted(&mut self, blobs: &[BlobRecord]) -> Result<bool> {
+    pub(crate) fn meet_encryption_settings(&mut self, blobs: &[BlobRecord]) -> Result<bool> {
         let Some(EncryptionRecord { master, .. }) = self.encryption()? else {
             return Ok(true);
         };

@@ -283,7 +283,7 @@ impl Lifecycle {
     }
 
     /// Returns the earliest time at which a rule aborts an upload that began at `created_ms`, and that rule.
-    pub fn abortion(&self, key: &str, created_ms: u64) -> Option<(u64, &LifecycleRule)> {
+    pub fn upload_expiry(&self, key: &str, created_ms: u64) -> Option<(u64, &LifecycleRule)> {
         let matching = self
             .enabled()
             .filter(|rule| key.starts_with(rule.key_prefix()));
@@ -444,7 +444,8 @@ impl<R: Reader> Transaction<'_, R> {
 
         if command.is_upload {
             let upload = read::upload(&self.rows, name, command.id)?;
-            let due = upload.and_then(|upload| rules.abortion(&command.key, upload.created_ms));
+            let due =
+                upload.and_then(|upload| rules.upload_expiry(&command.key, upload.created_ms));
             if let Some(refusal) =
                 self.refuse_expiry(due.map(|(due_ms, _)| due_ms), command.seen_ms)
             {

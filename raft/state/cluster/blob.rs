@@ -343,7 +343,7 @@ impl<R: Reader> Transaction<'_, R> {
             && new.size == old.size
             && new
                 .shards_not_in(&old)
-                .all(|shard| shard.drive == DriveId::NONE || self.exists(shard.drive))
+                .all(|shard| shard.drive == DriveId::NONE || self.has_drive(shard.drive))
             && (!is_reencoded || self.accept_blobs(std::slice::from_mut(&mut new)));
         new.is_shared = old.is_shared;
 

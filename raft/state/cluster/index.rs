@@ -365,7 +365,7 @@ impl<R: Reader> Transaction<'_, R> {
 
     /// Whether a drive is part of the cluster, in whatever state. Before the first member record exists, this is true
     /// of every drive.
-    pub(crate) fn exists(&self, drive: DriveId) -> bool {
+    pub(crate) fn has_drive(&self, drive: DriveId) -> bool {
         let layout = &self.applier.derived.layout;
         layout.drives().is_empty() || layout.position(drive).is_some()
     }
@@ -378,7 +378,7 @@ impl<R: Reader> Transaction<'_, R> {
         for blob in blobs.iter_mut().filter(|blob| blob.size > 0) {
             if blob
                 .shards()
-                .any(|shard| shard.drive != DriveId::NONE && !self.exists(shard.drive))
+                .any(|shard| shard.drive != DriveId::NONE && !self.has_drive(shard.drive))
             {
                 engine::reach!("blob-on-a-removed-drive");
                 return false;

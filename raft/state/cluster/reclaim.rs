@@ -184,7 +184,7 @@ impl<R: Reader> Transaction<'_, R> {
         shards: impl Iterator<Item = ShardAddress>,
     ) -> SmallVec<ReleasedBlob, 1> {
         let mut shards: SmallVec<ShardAddress, 8> = shards
-            .filter(|shard| shard.drive != DriveId::NONE && self.exists(shard.drive))
+            .filter(|shard| shard.drive != DriveId::NONE && self.has_drive(shard.drive))
             .collect();
         shards.sort_by_key(|shard| shard.stored_as);
 

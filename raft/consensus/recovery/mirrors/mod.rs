@@ -262,7 +262,7 @@ impl Mirrors {
     }
 
     /// Adds the state of the mirrors to `stats`.
-    pub fn describe(&self, stats: &mut DurabilityStats) {
+    pub fn add_to_stats(&self, stats: &mut DurabilityStats) {
         let manifest = self.publisher.manifest.borrow();
         let mut disks = vec![self.drives.system.clone()];
         let protection = self.source.protection();
@@ -490,12 +490,12 @@ impl Mirrors {
             .newest_checkpoint()
             .map_or(0, |newest| newest.bytes);
         working_drives(&self.drives)
-            .filter_map(|drive| self.candidate(drive, topology, checkpoint_bytes))
+            .filter_map(|drive| self.to_candidate(drive, topology, checkpoint_bytes))
             .collect()
     }
 
     /// Describes a drive for the selection; `None` if it cannot hold a mirror now.
-    fn candidate(
+    fn to_candidate(
         &self,
         drive: &NodeDrive,
         topology: &Topology,
@@ -523,13 +523,13 @@ impl Mirrors {
         }
 
         let system = &self.drives.system;
-        let sharers =
+        let on_same_disk =
             separate_drives(&self.drives).filter(|other| other.disk.shares_disk_with(disk));
         let room_bytes = self.drives.status(drive).room_bytes;
         Some(Candidate {
             number,
             class: topology.class_of(drive),
-            disk_sharers: sharers.map(|other| other.id.number()).collect(),
+            shares_disk_with: on_same_disk.map(|other| other.id.number()).collect(),
             shares_system_disk: system.shares_disk_with(disk),
             is_beside_data_dir: system
                 .path()

@@ -39,7 +39,7 @@ pub struct Candidate {
     pub number: u16,
     pub class: Option<DriveClass>,
     /// The numbers of the drives that share a disk with this one.
-    pub disk_sharers: Vec<u16>,
+    pub shares_disk_with: Vec<u16>,
     pub shares_system_disk: bool,
     /// Whether the drive is under the data directory's parent directory. The volumes of a container may share a disk
     /// and still be lost one at a time, whereas sibling directories are lost together.
@@ -66,7 +66,7 @@ impl Candidate {
     /// 4. already has a mirror, and
     /// 5. has not failed as a mirror, or failed longer ago.
     fn rank(&self, chosen: &[Candidate]) -> impl Ord + use<> {
-        let shares_with = |other: &Candidate| self.disk_sharers.contains(&other.number);
+        let shares_with = |other: &Candidate| self.shares_disk_with.contains(&other.number);
         let shares_a_disk = self.shares_system_disk || chosen.iter().any(shares_with);
         (
             shares_a_disk,
@@ -205,8 +205,8 @@ mod tests {
     fn mirrors_avoid_each_other_and_the_system_disk() {
         let mut candidates = candidates(&[Ssd; 4]);
         candidates[0].shares_system_disk = true;
-        candidates[1].disk_sharers = vec![3];
-        candidates[2].disk_sharers = vec![2];
+        candidates[1].shares_disk_with = vec![3];
+        candidates[2].shares_disk_with = vec![2];
 
         assert_eq!(select(&demand(1, 4), candidates).drives, [2, 4]);
     }

@@ -284,7 +284,7 @@ impl<R: Reader> Transaction<'_, R> {
         for OwnedBlob { blob, .. } in &source {
             // Key rotation may already have passed the row of the new version, so the current master key must wrap its
             // data keys.
-            if blob.key.is_some() && !self.are_encrypted(std::slice::from_ref(blob))? {
+            if blob.key.is_some() && !self.meet_encryption_settings(std::slice::from_ref(blob))? {
                 return Ok(Outcome::NotEncrypted);
             }
         }

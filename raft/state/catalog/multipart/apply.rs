@@ -85,7 +85,7 @@ impl<R: Reader> Transaction<'_, R> {
         mut command: PutPart,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        let has_drives = self.accept_blobs(slice::from_mut(&mut command.part.blob));
+        let fits_layout = self.accept_blobs(slice::from_mut(&mut command.part.blob));
         let part = &command.part;
         let new_blobs = slice::from_ref(&part.blob);
         let Ok(name) = Name::new(&command.bucket, &command.key) else {
@@ -115,10 +115,10 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(self.refuse(Outcome::NoSuchUpload, new_blobs, changes));
         };
 
-        if !self.are_encrypted(new_blobs)? {
+        if !self.meet_encryption_settings(new_blobs)? {
             return Ok(self.refuse(Outcome::NotEncrypted, new_blobs, changes));
         }
-        if !has_drives {
+        if !fits_layout {
             return Ok(self.refuse(Outcome::LayoutChanged, new_blobs, changes));
         }
 

@@ -2,7 +2,7 @@
 
 use crate::state::apply::{Change, Transaction};
 use crate::state::catalog::lock::Governance;
-use crate::state::catalog::object::precondition::refusal;
+use crate::state::catalog::object::precondition::refuse_if_unmet;
 use crate::state::catalog::version::apply::{KeyState, modified_ms, target_of};
 use crate::state::command::{
     ChangeRetention, ChangeVersion, DeleteVersion, Outcome, Precondition, PutVersion, Selector,
@@ -64,7 +64,7 @@ impl<R: Reader> Transaction<'_, R> {
         if let Some(outcome) = self.refuse_object(name, &record, &version, &state) {
             return Ok(self.refuse(outcome, &version.blobs, changes));
         }
-        if !self.are_encrypted(&version.blobs)? {
+        if !self.meet_encryption_settings(&version.blobs)? {
             return Ok(self.refuse(Outcome::NotEncrypted, &version.blobs, changes));
         }
         if !self.accept_blobs(&mut version.blobs) {
@@ -130,7 +130,7 @@ impl<R: Reader> Transaction<'_, R> {
         };
 
         let target = version.as_ref().and_then(target_of);
-        if let Some(outcome) = refusal(command.precondition.as_ref(), target) {
+        if let Some(outcome) = refuse_if_unmet(command.precondition.as_ref(), target) {
             return Ok(outcome);
         }
         let Some(version) = version else {
@@ -158,7 +158,7 @@ impl<R: Reader> Transaction<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         let version = read::newest_row(&self.rows, name)?;
-        if let Some(outcome) = refusal(
+        if let Some(outcome) = refuse_if_unmet(
             command.precondition.as_ref(),
             version.as_ref().and_then(target_of),
         ) {

@@ -14,7 +14,10 @@ use crate::state::record::VersionRecord;
 pub(crate) type Target<'a> = Option<&'a VersionRecord>;
 
 /// Returns the refusal if the precondition does not hold for the target.
-pub(crate) fn refusal(precondition: Option<&Precondition>, target: Target<'_>) -> Option<Outcome> {
+pub(crate) fn refuse_if_unmet(
+    precondition: Option<&Precondition>,
+    target: Target<'_>,
+) -> Option<Outcome> {
     let Precondition {
         if_match_any,
         if_match,

@@ -6,7 +6,7 @@ use crate::Result;
 use crate::limits::{VERSIONS_SEARCHED_MAX, VERSIONS_WALKED_MAX};
 use crate::state::apply::{Change, Transaction};
 use crate::state::catalog::lock::Governance;
-use crate::state::catalog::object::precondition::{Target, refusal};
+use crate::state::catalog::object::precondition::{Target, refuse_if_unmet};
 use crate::state::catalog::version::id;
 use crate::state::catalog::version::replica::ReplicaPlace;
 use crate::state::changes::log::Standing;
@@ -129,7 +129,7 @@ impl<R: Reader> Transaction<'_, R> {
     ) -> Result<(KeyState, Option<Outcome>)> {
         let Some(import) = Precondition::import_of(precondition) else {
             let state = self.key_state(name, bucket.versioning())?;
-            let refused = refusal(precondition, state.target());
+            let refused = refuse_if_unmet(precondition, state.target());
             return Ok((state, refused));
         };
 
@@ -145,7 +145,7 @@ impl<R: Reader> Transaction<'_, R> {
             let refused = match place {
                 Ok(place) => {
                     state.replica = Some(Box::new(place));
-                    refusal(precondition, state.target())
+                    refuse_if_unmet(precondition, state.target())
                 }
                 Err(why) => Some(Outcome::ReplicaRefused(why)),
             };
@@ -172,8 +172,8 @@ impl<R: Reader> Transaction<'_, R> {
                 Selector::Id(newest.known_id())
             }
         });
-        let lacks_versioning = versioning == Versioning::Unversioned && !import.is_null;
-        let refused = if newest != import.follows || lacks_versioning {
+        let needs_versioning = versioning == Versioning::Unversioned && !import.is_null;
+        let refused = if newest != import.follows || needs_versioning {
             Some(Outcome::PreconditionFailed)
         } else if state
             .replaced()
@@ -182,7 +182,7 @@ impl<R: Reader> Transaction<'_, R> {
             // Only an import can replace a version in a bucket with Object Lock.
             Some(Outcome::ObjectLocked)
         } else {
-            refusal(precondition, state.target())
+            refuse_if_unmet(precondition, state.target())
         };
         Ok((state, refused))
     }

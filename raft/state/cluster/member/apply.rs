@@ -224,7 +224,7 @@ impl<R: Reader> Transaction<'_, R> {
                 && !unavailable.contains(&id.0)
         };
 
-        let exists = |drive| self.exists(drive);
+        let exists = |drive| self.has_drive(drive);
         if layout.policy().is_legacy {
             return census.count(|group| depends_on_legacy(group, &leaving, exists, is_available));
         }
@@ -507,8 +507,8 @@ fn is_present(member: &Member) -> bool {
 /// report is kept.
 fn merge_drives(recorded_drives: &[DriveRecord], reported: Vec<DriveRecord>) -> Vec<DriveRecord> {
     let mut drives = recorded_drives.to_vec();
-    let missing_sharers: Vec<usize> = (0..recorded_drives.len())
-        .filter(|index| is_missing_sharer(&recorded_drives[*index], &reported))
+    let missing_indexes: Vec<usize> = (0..recorded_drives.len())
+        .filter(|index| is_missing_on_shared_file_system(&recorded_drives[*index], &reported))
         .collect();
     let inherited_class = class_of_replaced(recorded_drives, &reported);
 
@@ -548,7 +548,7 @@ fn merge_drives(recorded_drives: &[DriveRecord], reported: Vec<DriveRecord>) -> 
         // The node cannot report the file system of a missing drive, so keep a missing drive grouped with the drives
         // that it used to share a file system with.
         let old_file_system = std::mem::replace(&mut drive.file_system, reported_drive.file_system);
-        for sharer in missing_sharers
+        for missing_index in missing_indexes
             .iter()
             .filter(|index| recorded_drives[**index].file_system == old_file_system)
         {
@@ -557,7 +557,7 @@ fn merge_drives(recorded_drives: &[DriveRecord], reported: Vec<DriveRecord>) -> 
             } else {
                 reported_drive.file_system
             };
-            drives[*sharer].file_system = id;
+            drives[*missing_index].file_system = id;
             drives[index].file_system = id;
         }
     }
@@ -580,7 +580,7 @@ fn class_of_replaced(recorded_drives: &[DriveRecord], reported: &[DriveRecord]) 
 
 /// Whether a recorded drive shares its file system with other drives, and the node now reports the drive as missing or
 /// does not report it at all.
-fn is_missing_sharer(drive: &DriveRecord, reported: &[DriveRecord]) -> bool {
+fn is_missing_on_shared_file_system(drive: &DriveRecord, reported: &[DriveRecord]) -> bool {
     let is_reported = reported.iter().any(|reported_drive| {
         reported_drive.number == drive.number && reported_drive.capacity_bytes > 0
     });

@@ -151,12 +151,12 @@ impl MemberRecord {
     /// Returns the capacity of one of the member's drives, bytes. Drives that share a file system
     /// divide its size equally.
     pub fn share_of(&self, drive: &DriveRecord) -> u64 {
-        let sharers = self.drives.iter().filter(|other| {
+        let on_same_file_system = self.drives.iter().filter(|other| {
             drive.file_system != 0
                 && other.file_system == drive.file_system
                 && other.state() != DriveState::Removed
         });
-        drive.capacity_bytes / sharers.count().max(1) as u64
+        drive.capacity_bytes / on_same_file_system.count().max(1) as u64
     }
 
     /// Whether the member counts for quorum and profile: it has served, and was not removed.

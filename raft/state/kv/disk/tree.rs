@@ -627,7 +627,7 @@ impl State {
         buffers: Buffers,
     ) -> Result<()> {
         let shared = self.writing_tables.read();
-        let result = write().map_err(|error| self.files.failed(tree_error(error)));
+        let result = write().map_err(|error| self.files.record_damage(tree_error(error)));
         if result.is_ok() {
             self.publish(buffers);
             self.record_tables();
@@ -664,7 +664,7 @@ impl State {
         let tables = versions.iter().flat_map(|version| version.tables());
         let in_use: BTreeSet<&Path> = tables.map(|table| table.path.as_path()).collect();
 
-        let failed = |error| self.files.failed(io_error(error));
+        let failed = |error| self.files.record_damage(io_error(error));
         for path in engine::io::read_dir(&self.tables_directory()).map_err(failed)? {
             if !in_use.contains(path.as_path())
                 && let Err(error) = std::fs::remove_file(&path)
@@ -691,7 +691,7 @@ impl State {
                 .find(|table| table.id() == *id)
                 .cloned();
             if let Some(Err(error)) = table.as_ref().map(checksums::verify_table) {
-                self.files.failed(error);
+                self.files.record_damage(error);
             }
 
             drop(table);

@@ -67,7 +67,7 @@ impl Files {
     }
 
     /// Records an error as damage, unless the error is a lack of space. Returns the error to report.
-    pub fn failed(&self, error: Error) -> Error {
+    pub fn record_damage(&self, error: Error) -> Error {
         match error {
             Error::StoreFull => Error::StoreFull,
             damage => self.damage.get_or_init(|| damage).clone(),
@@ -75,7 +75,7 @@ impl Files {
     }
 
     pub fn free_bytes(&self) -> Result<u64> {
-        engine::io::free_bytes(self.path()).map_err(|error| self.failed(io_error(error)))
+        engine::io::free_bytes(self.path()).map_err(|error| self.record_damage(io_error(error)))
     }
 }
 
@@ -129,7 +129,7 @@ impl Version {
             let mut tombstones = 0;
             for row in lsm_tree::Tree::create_internal_range(contents.clone(), &range, seqno, None)
             {
-                let row = row.map_err(|error| scan_files.failed(tree_error(error)))?;
+                let row = row.map_err(|error| scan_files.record_damage(tree_error(error)))?;
                 tombstones += u64::from(row.value.is_empty());
                 if visit(&row.key.user_key, &row.value)?.is_break() {
                     break;
@@ -205,7 +205,7 @@ impl Reader for DiskSnapshot {
     fn get(&self, key: &[u8]) -> Result<Option<Slice>> {
         let View { version, seqno } = self.0.as_ref().map_err(Error::clone)?;
         let found = version.get(key, *seqno);
-        let found = found.map_err(|error| version.files.failed(tree_error(error)))?;
+        let found = found.map_err(|error| version.files.record_damage(tree_error(error)))?;
         Ok(found.filter(|value| !value.is_empty()))
     }
 

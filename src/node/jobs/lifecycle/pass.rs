@@ -107,7 +107,7 @@ impl Pass {
                     if let Listed::Row(upload) = entry
                         && self
                             .rules
-                            .abortion(&upload.key, clock.latest_ms(upload.created_ms))
+                            .upload_expiry(&upload.key, clock.latest_ms(upload.created_ms))
                             .is_some_and(|(due_ms, _)| due_ms <= now_ms)
                     {
                         let expire = Expire {
