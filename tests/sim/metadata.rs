@@ -16,7 +16,7 @@ use engine::io::{now, sleep, spawn, timeout};
 use engine::limits::DISK_TIMEOUT;
 use hamster_node::admin::api::{JobAction, JobRequest, ProgressState, Scrub};
 use raft::offline::{
-    self, Circumstances, DriveMetadata, DriveSurvey, LogTip, Sources, TimelineHistory,
+    self, DriveMetadata, DriveSurvey, LogTip, RecoveryParams, Sources, TimelineHistory,
 };
 use raft::state::key;
 use raft::state::kv::{Batch, Kv, MemoryKv};
@@ -255,19 +255,19 @@ pub async fn restore(machine: &Machine, random: &mut Random) -> Result<Option<St
     let mut identity = machine.identity();
     identity.record.timeline = timeline;
     machine.set_identity(identity);
-    let circumstances = Circumstances {
+    let params = RecoveryParams {
         is_lossless: true,
         epoch_of_drives,
         keeps_orphans_until_ms: 0,
     };
-    refound(machine, circumstances, history).await?;
+    recreate_group(machine, params, history).await?;
     Ok(None)
 }
 
 /// Makes a stopped node without a log the only voter.
-pub async fn refound(
+pub async fn recreate_group(
     machine: &Machine,
-    circumstances: Circumstances,
+    params: RecoveryParams,
     history: TimelineHistory,
 ) -> Result<(), String> {
     let config = machine.group().wal;
@@ -277,7 +277,7 @@ pub async fn refound(
         .find(|member| member.number == machine.number)
         .ok_or("the survivor is no member")?;
     offline_step(machine, async move {
-        offline::refound(&config, &*kv, &own, circumstances, &history).await
+        offline::recreate_group(&config, &*kv, &own, params, &history).await
     })
     .await
 }

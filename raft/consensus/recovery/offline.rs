@@ -12,7 +12,7 @@ use super::freshness::incarnations::IncarnationLog;
 pub use super::manifest::MirrorManifest;
 use super::rebuild::{rebuild, replay};
 use super::reconcile::{self, LogContents, StartAction, StoreContents};
-pub use super::salvage::{Findings, Sources, cluster_of_encrypted, salvage};
+pub use super::salvage::{SalvageReport, Sources, cluster_of_encrypted, salvage};
 pub use super::survey::{DriveMetadata, DriveSurvey, LogDirectory, PossibleLoss};
 pub use super::timeline::{FILE_NAME as HISTORY_FILE, LogTip, TimelineHistory};
 use super::{checkpoint, log_error};
@@ -20,7 +20,7 @@ use crate::consensus::applied_state::AppliedState;
 use crate::consensus::types::{Membership, StoredMembership, Vote, log_id};
 use crate::consensus::wal::{Wal, WalConfig};
 use crate::state::cluster::recovery;
-pub use crate::state::cluster::recovery::Circumstances;
+pub use crate::state::cluster::recovery::RecoveryParams;
 use crate::state::key;
 use crate::state::kv::Kv;
 use crate::state::record::Member;
@@ -108,11 +108,11 @@ pub fn once_applied(kv: &impl Kv) -> Result<AppliedState> {
 /// Makes `survivor` the only voter of the cluster whose rows are in the store, and writes a new log with this timeline
 /// `history` into the directory of `config`, which must be empty. After a crash, empty the directory and call this
 /// again.
-pub async fn refound<K: Kv>(
+pub async fn recreate_group<K: Kv>(
     config: &WalConfig,
     kv: &K,
     survivor: &Member,
-    circumstances: Circumstances,
+    params: RecoveryParams,
     history: &TimelineHistory,
 ) -> Result<()> {
     let rows = kv.snapshot();
@@ -120,13 +120,13 @@ pub async fn refound<K: Kv>(
     let (term, index) = AppliedState::read(&rows)?
         .last
         .map_or((0, 0), |last| (last.leader_id.term, last.index));
-    let (mut batch, incarnation) = recovery::refound(
+    let (mut batch, incarnation) = recovery::recreate_group(
         &rows,
         survivor,
         random_u64().max(1),
         (term, index),
         engine::io::unix_ms(),
-        circumstances,
+        params,
     )?;
 
     // Make the store look as if it had applied one more entry, in a new term, that leaves a single voter.

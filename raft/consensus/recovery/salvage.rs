@@ -52,7 +52,7 @@ pub struct Sources {
 
 /// The results of a salvage.
 #[derive(Clone, Debug, Default)]
-pub struct Findings {
+pub struct SalvageReport {
     /// The index of the last log entry in the result.
     pub last_index: u64,
     /// The parts that could not be used, and why.
@@ -71,7 +71,7 @@ pub struct Findings {
     pub inconsistency: Option<String>,
 }
 
-impl Findings {
+impl SalvageReport {
     /// Records whether a log has, or may have had, entries after `end`, the last entry of the result.
     fn note_end(&mut self, log: &SalvagedLog, end: Option<LogId>) {
         let path = log.directory.display();
@@ -117,8 +117,8 @@ type Link<'a> = (&'a SalvagedLog, &'a [(LogId, RecordLocation)]);
 /// # Errors
 /// Fails if the store fails, if the given backup is damaged, or if an entry cannot be applied. Returns
 /// [`Error::MissingMasterKey`] if a master key is missing.
-pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Findings> {
-    let mut findings = Findings::default();
+pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<SalvageReport> {
+    let mut findings = SalvageReport::default();
     let keys = &*sources.master_keys;
 
     // Read the intact parts of every log.
@@ -253,7 +253,7 @@ async fn find_bases(
     stores: Vec<Snapshot>,
     files: &[PathBuf],
     keys: &KeyRing,
-    findings: &mut Findings,
+    findings: &mut SalvageReport,
 ) -> Result<Vec<Base>> {
     let mut bases = vec![Base {
         last: None,

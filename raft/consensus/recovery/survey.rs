@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::manifest::{self, MirrorManifest};
-use super::salvage::Findings;
+use super::salvage::SalvageReport;
 use super::timeline::{LogTip, TimelineHistory};
 
 /// A directory with a log and its checkpoints.
@@ -149,7 +149,11 @@ impl DriveSurvey {
 
     /// Returns why a store that was salvaged up to `tip` may be missing acknowledged writes; `None` if the drives prove
     /// that the store has all of them.
-    pub fn possible_data_loss(&self, tip: &LogTip, findings: &Findings) -> Option<PossibleLoss> {
+    pub fn possible_data_loss(
+        &self,
+        tip: &LogTip,
+        findings: &SalvageReport,
+    ) -> Option<PossibleLoss> {
         let Some(manifest) = self.manifest().filter(|manifest| manifest.is_only_voter) else {
             return Some(PossibleLoss::NoManifest);
         };
@@ -203,7 +207,7 @@ impl DriveSurvey {
         &self,
         numbers: &[u32],
         manifest: &MirrorManifest,
-        findings: &Findings,
+        findings: &SalvageReport,
     ) -> Option<u32> {
         let listed_tip = manifest.tip();
         let is_intact = |mirror: &LogDirectory| {

@@ -70,7 +70,7 @@ const INCARNATION_GAP: u32 = 1 << 16;
 
 /// The facts about a recovery that the caller supplies, because the rows do not show them.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Circumstances {
+pub struct RecoveryParams {
     /// Whether the rows are known to have every acknowledged write, so that nobody needs to confirm the recovery.
     pub is_lossless: bool,
     /// The highest [epoch](SettingsRecord::epoch) that is recorded on the node's drives. The recovery chooses a higher
@@ -87,13 +87,13 @@ pub struct Circumstances {
 /// The other members become *detached*: they cannot connect until they are readmitted. They are also set to draining,
 /// so that the survivor can accept writes on its own. Their shards count again once they are readmitted. Members that
 /// were joining or leaving are removed.
-pub fn refound(
+pub fn recreate_group(
     rows: &impl Reader,
     survivor: &Member,
     nonce: u64,
     end: (u64, u64),
     now_ms: u64,
-    circumstances: Circumstances,
+    params: RecoveryParams,
 ) -> Result<(Batch, IncarnationRecord)> {
     let mut batch = Batch::default();
     let mut ca = read::ca(rows)?;
@@ -135,11 +135,11 @@ pub fn refound(
     batch.put(
         key::SETTINGS,
         SettingsRecord {
-            is_recovering: old.is_recovering || !circumstances.is_lossless,
+            is_recovering: old.is_recovering || !params.is_lossless,
             recovered_term,
             recovered_index,
-            keeps_orphans_until_ms: circumstances.keeps_orphans_until_ms,
-            epoch: next_epoch(&old, now_ms).max(circumstances.epoch_of_drives.saturating_add(1)),
+            keeps_orphans_until_ms: params.keeps_orphans_until_ms,
+            epoch: next_epoch(&old, now_ms).max(params.epoch_of_drives.saturating_add(1)),
             ..old.clone()
         }
         .to_row(),
@@ -151,7 +151,7 @@ pub fn refound(
         term,
         index,
         nonce,
-        is_automatic: circumstances.is_lossless,
+        is_automatic: params.is_lossless,
     });
     let excess = recoveries
         .len()

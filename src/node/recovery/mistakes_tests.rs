@@ -9,7 +9,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::PathBuf;
 
 use raft::offline::{
-    DriveMetadata, DriveSurvey, Findings, LogDirectory, LogTip, MirrorManifest, TimelineHistory,
+    DriveMetadata, DriveSurvey, LogDirectory, LogTip, MirrorManifest, SalvageReport,
+    TimelineHistory,
 };
 
 use super::decision::{Contents, Decision, Facts, decide};
@@ -168,7 +169,7 @@ struct Machine {
 /// A timeline that `hamster recover` can choose.
 struct Timeline {
     log: Log,
-    findings: Findings,
+    findings: SalvageReport,
 }
 
 impl Machine {
@@ -283,9 +284,9 @@ impl Machine {
                 .first()
                 .is_none_or(|best| !best.log.tip().contains(&group.head))
             {
-                let findings = Findings {
+                let findings = SalvageReport {
                     exhausted: members.iter().map(|(path, ..)| path.clone()).collect(),
-                    ..Findings::default()
+                    ..SalvageReport::default()
                 };
                 timelines.push(Timeline {
                     log: (*head).clone(),

@@ -18,7 +18,7 @@ use engine::crypto::KeyRing;
 use engine::io::{random_u64, unix_ms};
 use raft::AppliedState;
 use raft::consensus::snapshot;
-use raft::offline::{self, Circumstances, DriveSurvey, Findings, LogTip, PossibleLoss};
+use raft::offline::{self, DriveSurvey, LogTip, PossibleLoss, RecoveryParams, SalvageReport};
 use raft::state::cluster::census::Census;
 use raft::state::generation::require_recent;
 use raft::state::kv::{DiskKv, Kv, Reader};
@@ -146,7 +146,7 @@ pub struct Recovery<'a> {
     /// The directory of the longest log of the chosen timeline.
     pub found_in: PathBuf,
     /// What the salvage found while it built the new store.
-    pub findings: Findings,
+    pub findings: SalvageReport,
     /// The node's record.
     pub node: NodeRecord,
     /// The origin of the metadata.
@@ -546,7 +546,7 @@ impl<'a> Recovery<'a> {
 
         // Create the Raft group again, with a new log.
         let manifests = self.survey.drives.iter().flat_map(|drive| &drive.manifest);
-        let circumstances = Circumstances {
+        let params = RecoveryParams {
             is_lossless,
             epoch_of_drives: manifests.map(|manifest| manifest.epoch).max().unwrap_or(0),
             // A recovery that may have lost writes needs no deadline, because it keeps the orphans until the operator
@@ -559,12 +559,8 @@ impl<'a> Recovery<'a> {
         };
         let log = log_at(&data.path().join(LOG_DIR));
         let history = self.tip.history_after_recovery(timeline, &self.known_tips);
-        offline_work(offline::refound(
-            &log,
-            &kv,
-            &survivor,
-            circumstances,
-            &history,
+        offline_work(offline::recreate_group(
+            &log, &kv, &survivor, params, &history,
         ))?;
 
         data.end_recovery()?;

@@ -10,7 +10,8 @@ use engine::crypto::KeyRing;
 use engine::io::block_on;
 use prost::Message;
 use raft::offline::{
-    self, DriveMetadata, DriveSurvey, Findings, LogTip, MirrorManifest, Sources, TimelineHistory,
+    self, DriveMetadata, DriveSurvey, LogTip, MirrorManifest, SalvageReport, Sources,
+    TimelineHistory,
 };
 use raft::state::kv::{DiskKv, Kv, legacy};
 
@@ -99,7 +100,7 @@ pub struct Candidate {
     /// The directory of the store.
     pub path: PathBuf,
     pub summary: Summary,
-    pub findings: Findings,
+    pub findings: SalvageReport,
     /// See [`OtherTimeline::found_in`].
     pub found_in: PathBuf,
 }

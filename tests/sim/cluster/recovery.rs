@@ -9,7 +9,7 @@ use std::time::Duration;
 use engine::io::sim::{Fault, Random, control};
 use engine::io::{sleep, timeout};
 use hamster_node::admin::api::{ConfirmRecovery, ConfirmRequest};
-use raft::offline::{self, Circumstances, DriveMetadata, Sources, TimelineHistory};
+use raft::offline::{self, DriveMetadata, RecoveryParams, Sources, TimelineHistory};
 use raft::state::command::Join;
 use raft::state::kv::{Kv, MemoryKv};
 use raft::state::record::Member;
@@ -49,11 +49,11 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     identity.record.members = Default::default();
     survivor.set_identity(identity);
     if random.one_in(2) {
-        let recovery = refound(&survivor, mirror.as_ref());
+        let recovery = recreate_group(&survivor, mirror.as_ref());
         let _interrupted = timeout(up_to(&[1, 20, 200], random), recovery).await;
         survivor.power_off(random);
     }
-    refound(&survivor, mirror.as_ref()).await?;
+    recreate_group(&survivor, mirror.as_ref()).await?;
     cluster.set_nodes(vec![survivor.clone()]);
     cluster.replicas.take();
     survivor.start();
@@ -114,7 +114,7 @@ fn lose_all_but_a_mirror(node: &Node, random: &mut Random) -> Result<Option<List
 }
 
 /// Takes the steps of `hamster recover` on a mirror, or else on the log and the store.
-async fn refound(node: &Rc<Node>, mirror: Option<&Listed>) -> Result<(), String> {
+async fn recreate_group(node: &Rc<Node>, mirror: Option<&Listed>) -> Result<(), String> {
     let sources = match mirror {
         Some(mirror) => Sources {
             directories: vec![mirror.directory.clone()],
@@ -139,11 +139,11 @@ async fn refound(node: &Rc<Node>, mirror: Option<&Listed>) -> Result<(), String>
     node.set_kv(kv.fork());
     node.delete_log(IncarnationLogFate::Deleted);
     let history = history_after_choice(node).await?;
-    let circumstances = Circumstances {
+    let params = RecoveryParams {
         epoch_of_drives: mirror.map_or(0, |mirror| mirror.epoch),
-        ..Circumstances::default()
+        ..RecoveryParams::default()
     };
-    metadata::refound(node, circumstances, history).await
+    metadata::recreate_group(node, params, history).await
 }
 
 /// Returns the history that an operator's command gives a stopped node's new log. It abandons the timelines on the

@@ -170,13 +170,13 @@ fn a_recovery_detaches_the_other_members_and_skips_their_incarnations_until_they
     world
         .kv
         .write(
-            recovery::refound(
+            recovery::recreate_group(
                 &rows,
                 &read::members(&rows).unwrap()[1],
                 9,
                 (1, 1),
                 0,
-                recovery::Circumstances::default(),
+                recovery::RecoveryParams::default(),
             )
             .unwrap()
             .0,
