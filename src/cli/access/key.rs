@@ -490,7 +490,8 @@ fn revoke_fully(remote: &Remote, request: &RevokeRequest) -> Result<RevokeReport
 
 /// Sends one request to revoke a key. A revocation is urgent, so it must also work at a node of version 0.4.
 fn revoke_once(remote: &Remote, request: &RevokeRequest) -> Result<RevokeReport> {
-    match remote.call::<RevokeKey>(request) {
+    // Unlike `Remote::call`, this call returns a rejected request as `Error::Usage`.
+    match remote.connection.call::<RevokeKey>(request) {
         // Version 0.4 rejects these two fields as unknown. It has no IAM users, and never pauses.
         Err(Error::Usage(_)) => remote.call::<RevokeKey>(&RevokeRequest {
             allows_iam_user: false,

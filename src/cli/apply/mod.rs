@@ -28,9 +28,12 @@ use std::path::PathBuf;
 
 use execute::Run;
 use file::File;
+use hamster_node::admin::api::{GetStatus, StatusRequest};
 use hamster_node::error::{Error, Result, note};
+use hamster_node::health::report::Member;
 use hamster_node::text::{counted, quoted};
 use plan::Options;
+use raft::state::generation::IAM_GENERATION;
 use state::State;
 use steps::Report;
 
@@ -71,6 +74,8 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
 
     let files = read_files(&flags.files)?;
     let options = options(flags, &files)?;
+    refuse_old_node(remote)?;
+
     let (report, warnings) = Run {
         remote,
         is_dry_run: flags.dry_run,
@@ -83,6 +88,21 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
         note(format_args!("warning: {warning}"));
     }
     conclude(flags, &report, out)
+}
+
+/// Fails if the node runs version 0.4. That version rejects some of the requests, so a file would be applied in part.
+fn refuse_old_node(remote: &Remote) -> Result<()> {
+    let status = remote.call::<GetStatus>(&StatusRequest { local_only: true })?;
+    let is_old =
+        |member: &Member| member.number == status.number && member.generation < IAM_GENERATION;
+    if status.members.iter().any(is_old) {
+        return Err(Error::failed(format!(
+            "cannot apply the files at a node of version {}, and nothing was changed: run the command \
+             at an upgraded node, or use the same version of hamster as the node",
+            status.version
+        )));
+    }
+    Ok(())
 }
 
 fn read_files(paths: &[PathBuf]) -> Result<Vec<File>> {

@@ -8,7 +8,7 @@ import pytest
 from support.clients.admin import url
 from support.nodes.lab import BUCKET
 from support.nodes.previous_release import RELEASE_0_4
-from support.nodes.server import binary
+from support.nodes.server import binary, temp_dir
 
 pytestmark = [
     pytest.mark.serial,
@@ -54,6 +54,12 @@ def test_the_new_command_line_asks_for_the_restart_of_a_node_of_0_4(lab):
         code, said = over_http(node, "key", *words)
         assert code == 0, said
     assert "stolen" not in over_http(node, "key", "list")[1]
+
+    file = temp_dir("apply") / "hamster.toml"
+    file.write_text("[buckets.applied]\n")
+    code, said = over_http(node, "apply", file)
+    assert code == 1 and "nothing was changed" in said
+    assert "applied" not in over_http(node, "bucket", "list")[1]
 
     code, said = over_http(node, "tune", "--bucket-limit", "5000")
     assert code != 0 and "bucket_limit" in said and "use the same version" in said
