@@ -94,7 +94,7 @@ pub const IAM_GENERATION: u32 = 10;
 /// The generation from which a key of `mc admin` records its creator, its lockout and its right to make service
 /// accounts.
 pub const SELF_SERVICE_GENERATION: u32 = 10;
-/// The generation from which repair may write a moved shard to a drive of another node.
+/// The generation that a node must support before repair may write a moved shard to it from another node.
 pub const REMOTE_MOVE_GENERATION: u32 = 10;
 
 impl SettingsRecord {

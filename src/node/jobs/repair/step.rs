@@ -131,6 +131,15 @@ impl Repairer {
             .is_none_or(|status| status.fits_repair(shard_bytes))
     }
 
+    /// Whether a drive's node keeps a shard that this node moves to it. A node of version 0.4 takes such a shard for an
+    /// orphan, and deletes it.
+    fn keeps_moved_shards(&self, id: DriveId) -> bool {
+        let members = self.context.metadata.members();
+        let owner = members.iter().find(|member| member.number == id.node());
+        id.node() == self.context.cluster.number()
+            || owner.is_some_and(|owner| owner.record.generation >= REMOTE_MOVE_GENERATION)
+    }
+
     /// Returns another action for a blob whose new shards are too large for the drives of `step`. The planner does not
     /// know the sizes of blobs, so it would keep choosing the same drives. Returns `None` if the shards fit, if the
     /// step is less urgent than a drain, or if there is no alternative.
@@ -145,7 +154,7 @@ impl Repairer {
             return None;
         }
 
-        // Plan again, and treat every drive without room for this shard as full.
+        // Plan again, and treat every drive that cannot take this shard as full.
         let mut topology = self.context.cluster.topology();
         for (drive, condition) in topology
             .layout
@@ -154,7 +163,7 @@ impl Repairer {
             .zip(&mut topology.conditions)
         {
             if matches!(condition, Condition::Up | Condition::AlmostFull)
-                && !self.has_room(drive.id, shard_bytes)
+                && !(self.has_room(drive.id, shard_bytes) && self.keeps_moved_shards(drive.id))
             {
                 *condition = Condition::Full;
             }
@@ -162,14 +171,6 @@ impl Repairer {
         let other = topology
             .plan(&group)
             .filter(|other| other.reason <= Reason::Drain)?;
-
-        // A node of version 0.4 takes a shard that a peer has moved to it for an orphan, and deletes it.
-        if let Action::Move { to, .. } = other.action
-            && to.node() != self.context.cluster.number()
-            && self.context.metadata.generation() < REMOTE_MOVE_GENERATION
-        {
-            return None;
-        }
         Some(other.action)
     }
 
@@ -207,7 +208,7 @@ impl Repairer {
         if !self.has_room(to, size) {
             return Err(format!(
                 "{to} has no room for the shard ({size} bytes), and no other drive may take it. \
-                 Add a drive or delete objects"
+                 Add a drive or delete objects. During an upgrade from 0.4, upgrade a node that has room"
             )
             .into());
         }
