@@ -231,6 +231,8 @@ impl Metadata {
         after: u64,
         max: usize,
     ) -> Result<Option<(ConsumerRecord, EventPage)>> {
+        self.refuse_failed_rows()?;
+
         let read = move |view: &View<'_>| {
             let Some(consumer) = read::consumer(view, id)? else {
                 return Ok(None);
@@ -250,6 +252,7 @@ impl Metadata {
         version_id: Option<Bytes16>,
     ) -> Result<Option<(ConsumerRecord, Option<VersionRecord>)>> {
         self.read_barrier().await?;
+        self.refuse_failed_rows()?;
 
         let key = key.to_owned();
         let read = move |view: &View<'_>| {

@@ -101,6 +101,17 @@ impl Metadata {
         self.0.progress.durability.has_failed_check()
     }
 
+    /// Fails with [`Error::Unavailable`] if the rows have failed their last consistency check. Call it before a read
+    /// on which a job acts, because a missing row would make the job skip work that it never repeats.
+    pub fn refuse_failed_rows(&self) -> Result<()> {
+        if self.has_failed_check() {
+            return Err(Error::Unavailable(
+                "this node's metadata has failed its consistency check",
+            ));
+        }
+        Ok(())
+    }
+
     /// Returns how often the rows have failed a check since the node started.
     pub fn failed_checks(&self) -> u64 {
         self.0.progress.durability.lock().failed_checks

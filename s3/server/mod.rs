@@ -74,10 +74,6 @@ enum HeadResult {
 /// bytes.
 const KEEP_OUT_BYTES: usize = 8 << 10;
 
-/// The message of a node that answers no request, because its metadata may be wrong.
-const FAILED_CHECK: &str = "This node's metadata has failed its consistency check. Try again. If the error \
-                            persists, run `hamster status`.";
-
 /// Serves one connection until it is closed. The connection waits here while it is idle for long, and in
 /// [`serve_requests`] between closely spaced requests.
 async fn serve_connection(
@@ -509,9 +505,7 @@ async fn handle(
         turns,
     };
 
-    let mut result = if service.metadata.has_failed_check() {
-        Err(Code::ServiceUnavailable.with(FAILED_CHECK))
-    } else if is_website && class == RequestClass::Get {
+    let mut result = if is_website && class == RequestClass::Get {
         Box::pin(website::serve(&mut exchange, &mut record.error)).await
     } else {
         run_handler(&mut exchange).await

@@ -270,6 +270,12 @@ impl Service {
         if self.starting.get() {
             return Some("The node is starting. Try again.");
         }
+        if self.metadata.has_failed_check() {
+            return Some(
+                "This node's metadata has failed its consistency check. Try again. If the error persists, \
+                 run `hamster status`.",
+            );
+        }
         let is_wrong = self.has_wrong_credential.load(Ordering::Relaxed);
         is_wrong.then_some(
             "This node was not started with the cluster's root credentials. Try another node.",

@@ -239,6 +239,16 @@ impl Backend {
         let verifier = self.verifier()?;
 
         match authenticate(&self.admin.metadata, verifier, throttled, verify).await {
+            // Metadata that has failed its check may still hold a revoked key. The root credentials are not in it.
+            Ok(verified)
+                if self.admin.metadata.has_failed_check()
+                    && !matches!(verified.principal, Principal::Root(_)) =>
+            {
+                Err(ApiError::unavailable(
+                    "cannot verify the key, because this node's metadata has failed its consistency check: \
+                     use another node, or the root credentials",
+                ))
+            }
             Ok(verified) => Ok(verified.principal),
             Err(error) if error.not_before().is_some() => Err(ApiError::too_many_attempts()),
             Err(error) if error.status() >= 500 && error.status() != 501 => {

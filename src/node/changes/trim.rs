@@ -92,7 +92,7 @@ impl Job for Trim {
     const NAME: &'static str = "trim-change-logs";
 
     async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
-        if !self.group.is_leader() {
+        if !self.group.is_leader() || self.metadata.has_failed_check() {
             return Ok(Next::Idle);
         }
 

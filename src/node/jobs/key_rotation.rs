@@ -33,6 +33,8 @@ pub struct KeyRotation {
     scan: Option<(Vec<u8>, u64)>,
     /// The number of old data keys that the last complete scan found.
     pending: u64,
+    /// The value of [`raft::Metadata::failed_checks`] when the current scan began.
+    failed_checks: u64,
 }
 
 impl KeyRotation {
@@ -45,6 +47,7 @@ impl KeyRotation {
             last_settings: None,
             scan: None,
             pending: 0,
+            failed_checks: 0,
         }
     }
 
@@ -164,9 +167,16 @@ impl Job for KeyRotation {
             return Ok(Next::Idle);
         };
 
+        // Rows that have failed their check may hide a blob whose data key still needs the old master key.
+        if metadata.has_failed_check() {
+            self.scan = None;
+            return Ok(Next::Wait);
+        }
+
         // A scan begins with a read barrier, so that it sees every blob that was committed before it.
         let (start, old_key_count) = self.scan.clone().unzip();
         if start.is_none() {
+            self.failed_checks = metadata.failed_checks();
             metadata.read_barrier().await?;
         }
 
@@ -187,8 +197,9 @@ impl Job for KeyRotation {
         engine::reach!("keys-replaced", old_key_count > 0);
         self.pending = old_key_count;
 
-        // Only a complete scan that finds no old data key retires the old master key.
-        if old_key_count == 0 {
+        // Only a complete scan that finds no old data key retires the old master key. A scan does not count if
+        // the rows failed a check meanwhile, even if they have been rebuilt since.
+        if old_key_count == 0 && metadata.failed_checks() == self.failed_checks {
             let to = EncryptionRecord {
                 master,
                 retiring: None,
