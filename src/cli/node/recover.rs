@@ -398,16 +398,17 @@ fn explain_position(recovery: &Recovery<'_>, position: &Position) -> Vec<String>
 
     // A survivor that stayed on the old timeline can have a higher term. But the confirmation gave up that survivor's
     // additional writes, and allowed their shards to be deleted.
-    if fork.is_confirmed {
-        let last_kept = later_forks.last().unwrap_or(&fork.kept);
+    if let Some(last_kept) = position.last_confirmed_fork() {
         lines.push(format!(
-            "  Exception: this cluster was last recovered from {last_kept}, and that recovery is final."
+            "  Exception: this cluster was recovered from {last_kept}, and that recovery is final."
         ));
         lines.push(
             "  Do not choose a survivor that reports no recovery or only an earlier one, even if its term is higher."
                 .to_owned(),
         );
         lines.push("  Such a survivor has none of the writes made since that recovery.".to_owned());
+    }
+    if fork.is_confirmed {
         return lines;
     }
 

@@ -104,6 +104,18 @@ impl Position {
             .collect()
     }
 
+    /// Returns the last entry that the latest confirmed recovery kept; `None` if no recovery was confirmed.
+    pub fn last_confirmed_fork(&self) -> Option<LogEntry> {
+        let fork = self.fork?;
+        if fork.is_confirmed {
+            return Some(self.later_forks().pop().unwrap_or(fork.kept));
+        }
+
+        // An unconfirmed fork is the first recovery since the last confirmation.
+        let kept = self.recoveries.iter().map(LogEntry::kept_by);
+        kept.filter(|kept| *kept < fork.kept).max()
+    }
+
     /// Whether this survivor is the better one to recover from.
     pub fn is_ahead_of(&self, other: &Position) -> bool {
         self.rank() > other.rank()
@@ -267,6 +279,17 @@ mod tests {
             nonce,
             is_automatic: false,
         }
+    }
+
+    #[test]
+    fn a_confirmed_recovery_is_still_reported_after_an_unconfirmed_one() {
+        let both = [recovery(1, 50, 1), recovery(2, 90, 2)];
+        let position = Position {
+            recoveries: both.to_vec(),
+            ..recovered(entry(2, 90), entry(3, 95), false)
+        };
+        assert_eq!(position.last_confirmed_fork(), Some(entry(1, 50)));
+        assert_eq!(after(&both, entry(3, 95)).last_confirmed_fork(), None);
     }
 
     /// Returns the position of a survivor that went through these recoveries, none of which is confirmed.
