@@ -135,7 +135,7 @@ class Peer:
         link."""
         self.call(LINK_GREETING, {}, LINK_GREETING)
         if command:
-            entry = b"\2" + protobuf({2: 3, 3: {1: b"", **command}})
+            entry = b"\2" + protobuf({2: 9, 3: {1: b"", **command}})
             self._send(FRAME.pack(MESSAGE, 3, PROPOSE, 0, 3, len(entry), len(entry)), b"", entry)
         thread = threading.Thread(target=self._answer_pings, daemon=True)
         thread.start()
