@@ -67,6 +67,7 @@ pub async fn connect(at: &Machine, purpose: u32) -> std::io::Result<Stream> {
         purpose,
         timeline: record.timeline,
         number: at.number.into(),
+        generation: raft::state::generation::GENERATION,
         ..Hello::default()
     };
     stream.write_all(&encode(RpcKind::Hello, &hello)).await?;
