@@ -740,6 +740,15 @@ impl Checker {
             checkpoint::remove_if_present(&self.suspect_file()).await?;
         }
 
+        // Rows that were pinned for all members can wait behind a later check by this node alone. Their checkpoint must
+        // not replace the later one, because the log may have been purged beyond them.
+        let is_superseded = self
+            .newest()
+            .is_some_and(|newest| newest.last.index > index && wal.continues(Some(newest.last)));
+        if is_superseded {
+            return Ok(());
+        }
+
         // Flush the log before saving the checkpoint, because a follower applies entries before they are durable in its
         // own log.
         wal.flush().await?;
