@@ -18,7 +18,9 @@ OBJECTS_PER_FOLDER = 1000
 # Of this many objects, the first is large, and the second is its copy.
 OBJECTS_PER_COPY = 1000
 LARGE_BYTES = 300_000
-CLIENTS = 32
+# So many that the writes form large batches, which the nodes sync together.
+CLIENTS_MAX = 160
+OBJECTS_PER_CLIENT_MIN = 50
 SAMPLED_OBJECTS = 200
 DAMAGED_OBJECTS = 20
 
@@ -76,15 +78,16 @@ class Archive:
 
     def for_each(self, numbers, action):
         """Calls `action` with a client's connections and a number, in several threads."""
+        clients = min(CLIENTS_MAX, 1 + len(numbers) // OBJECTS_PER_CLIENT_MIN)
 
         def run_client(first):
             connections = Connections(self.key)
-            for number in numbers[first::CLIENTS]:
+            for number in numbers[first::clients]:
                 action(connections, number)
             connections.close()
 
-        with concurrent.futures.ThreadPoolExecutor(CLIENTS) as pool:
-            list(pool.map(run_client, range(CLIENTS)))
+        with concurrent.futures.ThreadPoolExecutor(clients) as pool:
+            list(pool.map(run_client, range(clients)))
 
     def verify(self, nodes, numbers):
         def read(connections, number):

@@ -49,7 +49,7 @@ from torture.views import Views
 
 CLIENT_PAUSE_SECONDS = 0.04
 HEAL_SECONDS = 400
-HISTORY_WINDOW = "1m"
+HISTORY_WINDOW = "15s"
 # For a write, its read and its deletion, with all retries. One write that is caught by an election can take 35 seconds.
 SERVE_SECONDS = 45
 # Within this time a node has noticed that it cannot reach the leader.
@@ -130,7 +130,7 @@ class Torture:
         self.say(f"read {self.archive.objects} objects")
         self.archive.verify_all()
         self.data_set.finish(self.witness)
-        self.report(resources.check_flat(self.samples))
+        self.report(resources.check_flat(self.samples, self.archive.objects))
 
     def set_up_history_and_quotas(self):
         """The window is short, so that history keeps expiring. The quotas never refuse a write, but count each."""
@@ -320,8 +320,12 @@ class Torture:
         connections.close()
 
     def take_sample(self):
+        # The shards of a history would count as surplus. No client is writing, so this one must expire completely.
+        until(lambda: self.witness.report("history", PLAIN)["bytes"] == 0, HEAL_SECONDS, "the history to expire")
+
         profile = self.witness.status()["data"]["profile"]
-        sample = resources.take_sample(self.cluster, self.witness, needed_bytes(self.witness, profile))
+        needed = needed_bytes(self.witness, profile)
+        sample = resources.take_sample(self.cluster, self.witness, needed, self.archive.objects)
         self.samples.append(sample)
         self.say("  " + ", ".join(f"{name} {number:.0f}" for name, number in vars(sample).items()))
 

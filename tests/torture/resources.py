@@ -23,7 +23,8 @@ class Sample:
     system_disk_mib: float
     # The space of shards that no object needs.
     surplus_shard_mib: float
-    # The files of an average drive. They include dead records, and the space that is kept for reuse.
+    # The files of an average drive. They include dead records, and the space that is kept for reuse. The log of the
+    # drive's copy of the metadata is left out, and is checked like the Raft log.
     drive_mib: float
 
 
@@ -42,6 +43,11 @@ KERNEL_WORKER = "iou-wrk-"
 # A node purges its log when more than four segments of 64 MiB are in use (raft/consensus/compaction.rs). It also has
 # spare ones.
 RAFT_LOG_MAX_BYTES = 8 * 64 * MIB
+# The next two figures are from "The size of the data directory" in docs/explanation/scaling.md. A large store writes
+# checkpoints less often, so its log is longer.
+RAFT_LOG_BYTES_PER_OBJECT = 920
+# The space that the store's largest merge and a new checkpoint take for a while.
+TEMPORARY_BYTES_PER_OBJECT = 180 + 96
 
 
 def thread_names(node):
@@ -63,38 +69,51 @@ def threads_outside_pools(names, drives):
     return sum(count for name, count in names.items() if name not in limits and not name.startswith(KERNEL_WORKER))
 
 
-def raft_log_bytes(data_dir):
-    """Raises Violation if the log is over its limit."""
+def raft_log_bytes(directory, objects):
+    """Returns the size of the log in a directory. Raises Violation if that is too much for this many objects."""
     total = 0
-    for path in data_dir.glob("raft/*.wal"):
+    for path in directory.glob("*.wal"):
         with contextlib.suppress(FileNotFoundError):
             total += path.stat().st_blocks * 512
-    if total > RAFT_LOG_MAX_BYTES + MIB:
-        raise Violation(f"the Raft log takes {total // MIB} MiB")
+    if total > RAFT_LOG_MAX_BYTES + objects * RAFT_LOG_BYTES_PER_OBJECT + MIB:
+        raise Violation(f"the log in {directory} takes {total // MIB} MiB")
     return total
 
 
-def take_sample(cluster, witness, needed_bytes):
+def drive_bytes(disk, objects):
+    """Returns the space that a drive uses, without the logs of its copies of the metadata."""
+    copies = [path for path in disk.point.glob("metadata/*") if path.is_dir()]
+    return disk.used_bytes() - sum(raft_log_bytes(copy, objects) for copy in copies)
+
+
+def take_sample(cluster, witness, needed_bytes, objects):
     disks = [disk for node in cluster.nodes for disk in node.disks]
     return Sample(
         memory_mib=witness.memory_bytes("RssAnon") / MIB,
         descriptors=witness.descriptors(),
         threads=threads_outside_pools(thread_names(witness), len(witness.disks)),
-        system_disk_mib=(witness.system_disk.used_bytes() - raft_log_bytes(witness.data_dir)) / MIB,
+        system_disk_mib=(witness.system_disk.used_bytes() - raft_log_bytes(witness.data_dir / "raft", objects)) / MIB,
         surplus_shard_mib=(witness.status()["data"]["used_bytes"] - needed_bytes) / MIB,
-        drive_mib=statistics.mean(disk.used_bytes() for disk in disks) / MIB,
+        drive_mib=statistics.mean(drive_bytes(disk, objects) for disk in disks) / MIB,
     )
 
 
-def check_flat(samples):
+def check_flat(samples, objects=0):
     """Compares the medians of the first and the last third. Returns them as text, or raises Violation."""
+    temporary_mib = objects * TEMPORARY_BYTES_PER_OBJECT // MIB
+    allowed_growth = dataclasses.replace(
+        ALLOWED_GROWTH,
+        system_disk_mib=ALLOWED_GROWTH.system_disk_mib + temporary_mib,
+        drive_mib=ALLOWED_GROWTH.drive_mib + temporary_mib,
+    )
+
     third = len(samples) // 3
     changes = []
     for field in dataclasses.fields(Sample):
         early = statistics.median(getattr(sample, field.name) for sample in samples[:third])
         late = statistics.median(getattr(sample, field.name) for sample in samples[-third:])
         changes.append(f"{field.name} {early:.0f} to {late:.0f}")
-        allowed = getattr(ALLOWED_GROWTH, field.name)
+        allowed = getattr(allowed_growth, field.name)
         if late - early > allowed:
             raise Violation(f"{changes[-1]}: that is more growth than {allowed}")
     return ", ".join(changes)
