@@ -115,7 +115,8 @@ class Node(NetworkMember):
         self.joining = []
 
     def wait_ready(self, timeout=START_SECONDS):
-        super().wait_ready(timeout)
+        """Waits longer for a large store, because a node may have to rebuild its metadata or to fetch it."""
+        super().wait_ready(timeout + self.cluster.extra_job_seconds)
 
     def begin_fault(self):
         self.faulty_since = time.monotonic()

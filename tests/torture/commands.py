@@ -125,7 +125,7 @@ def restart_one_by_one(cluster):
     for node in random.sample(cluster.nodes, len(cluster.nodes)):
         if len(cluster.nodes) > 1:
             insist(node, "can-stop")
-        code = node.stop(120)
+        code = node.stop(node.command_seconds)
         if code != 0:
             raise Violation(f"{node.name} exited with {code} after SIGTERM")
         node.start()

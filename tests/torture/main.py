@@ -277,7 +277,9 @@ class Torture:
         cluster.apply_lifecycle_rules(self.witness)
         s3 = root(self.witness)
         until(
-            lambda: not s3.list_objects_v2(Bucket=PLAIN, Prefix=EXPIRING)["KeyCount"], HEAL_SECONDS, "objects to expire"
+            lambda: not s3.list_objects_v2(Bucket=PLAIN, Prefix=EXPIRING)["KeyCount"],
+            self.heal_seconds,
+            "objects to expire",
         )
         self.check_replica()
         self.views.add()
@@ -303,7 +305,7 @@ class Torture:
 
     def check_replica(self):
         replica = self.cluster.replica
-        caught_up(self.witness, HEAL_SECONDS)
+        caught_up(self.witness, self.heal_seconds)
         originals = history(root(self.witness), VAULT)
         copies = history(root(replica), VAULT)
         differing = [name for name in originals.keys() | copies.keys() if originals.get(name) != copies.get(name)]
@@ -321,7 +323,7 @@ class Torture:
 
     def take_sample(self):
         # The shards of a history would count as surplus. No client is writing, so this one must expire completely.
-        until(lambda: self.witness.report("history", PLAIN)["bytes"] == 0, HEAL_SECONDS, "the history to expire")
+        until(lambda: self.witness.report("history", PLAIN)["bytes"] == 0, self.heal_seconds, "the history to expire")
 
         profile = self.witness.status()["data"]["profile"]
         needed = needed_bytes(self.witness, profile)
