@@ -50,7 +50,7 @@ def first_promise(node):
     return until(promise, PROMISE_SECONDS + node.cluster.extra_job_seconds, f"{node.name} to tolerate a failure again")
 
 
-def choose(cluster, rng, spared):
+def choose(cluster, rng, spared, may_be_permanent):
     """Asks a random node for its status, and chooses the greatest loss of one kind that it promises to survive."""
     asked = rng.choice(cluster.nodes)
     tolerates = first_promise(asked)
@@ -69,7 +69,7 @@ def choose(cluster, rng, spared):
         zones = sorted({node.zone for node in cluster.nodes if not spared or node.zone != spared.zone})
         lost_zones = rng.sample(zones, tolerates[kind])
         nodes = [node for node in cluster.nodes if node.zone in lost_zones]
-    is_permanent = rng.random() < 0.3
+    is_permanent = rng.random() < 0.3 and may_be_permanent
     names = [node.name for node in nodes] + [
         f"disk {node.disks.index(disk) + 1} of {node.name}" for node, disk in drives
     ]

@@ -91,6 +91,8 @@ class Torture:
         self.faults = Deck(options.faults or usual, self.rng)
         self.commands = Deck(commands.DURING_FAULTS, self.rng)
         self.samples = []
+        # The duration of each round that had a permanent loss, in seconds.
+        self.rebuild_seconds = []
         self.counts = collections.Counter()
         self.probe_numbers = itertools.count(1)
         self.slowest_probe_seconds = 0
@@ -140,13 +142,28 @@ class Torture:
 
     def run_round(self, fault, spared):
         """`spared` is a node whose process must not end."""
+        began = time.monotonic()
         with self.load.running():
             time.sleep(2)
             self.strike(fault, spared)
             time.sleep(self.rng.uniform(0, 3))
-        self.inflict_tolerated_loss(spared)
+
+        # The clients are stopped while `status` is asked, because its promise covers only what is stored by then.
+        loss = losses.choose(self.cluster, self.rng, spared, self.has_time_for_a_rebuild())
+        self.inflict(loss)
         self.check_healed()
+
         self.counts["rounds"] += 1
+        if loss.is_permanent:
+            self.counts["permanent losses"] += 1
+            self.rebuild_seconds.append(time.monotonic() - began)
+
+    def has_time_for_a_rebuild(self):
+        """Repairing a permanent loss in a large store takes as long as ten other rounds. Such rounds get at most half
+        of the time, and none begins that would outlast the run."""
+        elapsed = time.monotonic() - self.began
+        longest = max(self.rebuild_seconds, default=0)
+        return sum(self.rebuild_seconds) <= elapsed / 2 and elapsed + longest <= self.seconds
 
     def choose_victim(self, fault, spared, others):
         """Chooses the leader half of the time."""
@@ -249,9 +266,8 @@ class Torture:
             if "panicked at" in node.log():
                 raise Violation(f"{node.name} has panicked: see {node.log_path}")
 
-    def inflict_tolerated_loss(self, spared):
-        """The clients are stopped while `status` is asked, because its promise covers only what is stored by then."""
-        loss = losses.choose(self.cluster, self.rng, spared)
+    def inflict(self, loss):
+        """Takes away what `status` has promised to tolerate, and reads everything back."""
         self.say(f"  {loss.description}")
         self.counts[loss.kind] += 1
         with contextlib.ExitStack() as running:
