@@ -41,7 +41,11 @@ def test_key_rotation_is_logged(lab):
     assert node.run_command("encrypt")[0] == 0
     node.fill("k", 3, 1000)
     assert node.run_command("rotate-key")[0] == 0
-    logged_once(node, "key rotation")
+
+    # The job does not log "finished", because the drives' copies of the metadata may still need the old key.
+    end = "no object needs the old master key any more"
+    node.wait_logged(end)
+    assert [node.log().count(line) for line in ("key rotation started", end)] == [1, 1]
     assert "repair started" not in node.log() and "orphan collection" not in node.log()
 
 
