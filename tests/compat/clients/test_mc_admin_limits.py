@@ -242,6 +242,7 @@ def test_refusals_and_plans_say_who_manages_a_key(admin, node):
     assert "`mc admin` manages this key" in hamster(node, "apply", path, "--dry-run")
 
 
+@pytest.mark.serial
 @pytest.mark.skipif(not RELEASE_0_4.is_available(), reason="no history: the previous release is built from a commit")
 @pytest.mark.parametrize(("buckets", "is_too_long"), [(200, False), (300, True)])
 def test_an_upgrade_keeps_the_rights_of_keys_with_long_policies(tmp_path, buckets, is_too_long):
