@@ -464,6 +464,14 @@ def wait_undamaged(servers, page):
     assert_shown(page, servers.run(damaged), "no object is unavailable or lost")
 
 
+def with_master_key(site, block):
+    """Adds the master key to the commands that name drives, as the page says to if the cluster encrypts objects."""
+    if site["node-1"].attempt("test -e /etc/hamster/master-key").returncode != 0:
+        return block.text
+    last_drive = "--drive /mnt/disk2"
+    return block.text.replace(last_drive, f"{last_drive} --master-key-file /etc/hamster/master-key")
+
+
 def test_the_cluster_recovers_from_a_lost_quorum_and_from_its_drives(site):
     with Page("how-to/disasters.md") as page:
         site.destroy("node-3")
@@ -475,7 +483,9 @@ def test_the_cluster_recovers_from_a_lost_quorum_and_from_its_drives(site):
         assert_shown(page, printed, "This makes node-1 the only voter", "Choose the survivor", "nothing was changed")
         assert_shown(page, run_section(site, page, "3. Recover that node"), "recovered 1 bucket")
         site["node-1"].wait_ready()
-        run_section(site, page, "If the data directory is lost")
+        copy_secrets, readmit = page.blocks("If the data directory is lost")
+        site.run(copy_secrets)
+        site["node-2"].run(with_master_key(site, readmit))
         site["node-2"].wait_ready()
         wait_undamaged(site, page)
         printed = run_section(site, page, "5. Remove the lost nodes", typed="y\n")
@@ -494,12 +504,12 @@ def test_the_cluster_recovers_from_a_lost_quorum_and_from_its_drives(site):
         # The node that stops last has the longest log.
         for name in reversed(NODES):
             lose_data_directory(site[name])
-        run_section(site, page, "Recover from the drives")
+        [recover] = page.blocks("Recover from the drives")
+        site["node-1"].run(with_master_key(site, recover))
         site["node-1"].wait_ready()
-        readmit = page.blocks("If the data directory is lost")[1]
-        site.run(readmit)
+        site["node-2"].run(with_master_key(site, readmit))
         site["node-2"].wait_ready()
-        site["node-3"].run(readmit.text.replace("192.0.2.2", "192.0.2.3"))
+        site["node-3"].run(with_master_key(site, readmit).replace("192.0.2.2", "192.0.2.3"))
         site["node-3"].wait_ready()
         wait_undamaged(site, page)
         run_section(site, page, "6. Confirm the recovery", typed="y\n")
