@@ -89,14 +89,9 @@ def test_a_reader_kills_one_of_three_nodes_and_keeps_the_data(desk):
         terminal.follow("Prepare the terminal")
         found, join, status = page.blocks("Start three nodes")
         terminal.run(found)
+        terminal.run(join)
         # The tokens are made in the background, so their warning may come later.
-        printed = [terminal.run(join)]
-
-        def has_warned():
-            printed.append(terminal.run("true"))
-            return "other machines cannot connect" in "".join(printed)
-
-        until(has_warned)
+        until(lambda: "other machines cannot connect" in terminal.transcript(), what="the warning of `hamster token`")
         terminal.repeat(status, has_three_voters)
 
         upload, download, status = page.blocks("Store a file")

@@ -173,6 +173,11 @@ class Terminal:
 
         return int(until(number, SECONDS, script.read_text())), log
 
+    def transcript(self):
+        """Returns what all blocks have printed so far, including the later output of their background jobs."""
+        logs = (self.files / f"{number}.log" for number in range(1, self.count + 1))
+        return "".join(log.read_text(errors="replace") for log in logs)
+
     def lacks(self, block, output):
         """Returns the lines that the page shows after `block` and that the real output does not have."""
         if not isinstance(block, Block):
