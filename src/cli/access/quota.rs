@@ -183,10 +183,8 @@ fn run_for_prefix(flags: &Flags, prefix: String, out: Out<'_>) -> Result<()> {
         report
     } else {
         // `ShowPrefixQuota` fails if the prefix is not tracked yet, so start tracking it. If the failure had another
-        // cause, this call reports it.
-        notes.push(
-            "Its usage is tracked from now on. To stop tracking it, use --remove.".to_owned(),
-        );
+        // cause, this call either reports it or changes nothing, so the note must also hold for an existing quota.
+        notes.push("Its usage stays tracked until you remove its quota with --remove.".to_owned());
         remote.call::<ChangePrefixQuota>(&request)?
     };
 

@@ -123,7 +123,7 @@ def test_a_folder_is_tracked_without_a_limit_and_mistakes_are_explained(lab):
     assert node.report("quota", folder)["bytes"] == 30
     assert folder in node.does("quota")
     said = node.does("quota", "misspelt/alice/")
-    assert "no bucket misspelt" in said and "tracked from now on" in said
+    assert "no bucket misspelt" in said and "stays tracked until" in said
     node.does("quota", "misspelt/alice/", "--remove")
 
     node.does("quota", folder, "--objects", "3")
