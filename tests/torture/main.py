@@ -103,7 +103,8 @@ class Torture:
     def progress(self):
         return (time.monotonic() - self.began) / self.seconds
 
-    def run(self, rotates_master_key):
+    def run(self, has_all_faults):
+        """`has_all_faults` is false if --fault has chosen some. The steps that add other faults are then left out."""
         self.set_up_history_and_quotas()
         self.data_set.add(self.witness, "unencrypted")
         self.witness.does("encrypt")
@@ -114,12 +115,15 @@ class Torture:
         self.began = time.monotonic()
 
         self.run_round(faults.power_cut_of_all, spared=None)
-        if rotates_master_key:
+        if has_all_faults:
             self.say("rotate the master key, with two rolling restarts")
             with self.load.running():
                 commands.rotate_master_key(self.cluster)
         while self.progress() < self.warm_up:
             self.run_round(faults.power_cut_of_all if self.rng.random() < 0.2 else self.faults.draw(), spared=None)
+        if has_all_faults:
+            self.fill_caches()
+
         if self.is_single:
             self.faults = Deck([fault for fault in self.faults.cards if fault not in faults.RESTARTING], self.rng)
         while self.progress() < 1 or len(self.samples) < resources.LEAST_SAMPLES:
@@ -132,7 +136,11 @@ class Torture:
         self.say(f"read {self.archive.objects} objects")
         self.archive.verify_all()
         self.data_set.finish(self.witness)
-        self.report(resources.check_flat(self.samples, self.archive.objects))
+        self.report_load()
+
+        print(f"resources: {resources.check_flat(self.samples, self.archive.objects)}")
+        nodes = "one node" if self.is_single else f"{len(self.cluster.nodes)} nodes"
+        print(f"torture: {nodes} passed after {(time.monotonic() - self.began) / 60:.0f} minutes")
 
     def set_up_history_and_quotas(self):
         """The window is short, so that history keeps expiring. The quotas never refuse a write, but count each."""
@@ -140,12 +148,19 @@ class Torture:
         for ledger in self.ledgers:
             self.witness.does("quota", f"{ledger.bucket}/{ledger.prefix}", "--bytes", "100GiB")
 
-    def run_round(self, fault, spared):
-        """`spared` is a node whose process must not end."""
+    def fill_caches(self):
+        """Runs a round in which a scrub and a re-encoding pass all objects, after the witness's last restart.
+
+        These jobs fill the caches and the pools of buffers. If they first ran between two samples, the step in the
+        witness's memory would look like a leak."""
+        self.run_round(faults.rotting_drive, spared=self.witness, command=commands.change_profile)
+
+    def run_round(self, fault, spared, command=None):
+        """`spared` is a node whose process must not end. Without a `command`, one is drawn."""
         began = time.monotonic()
         with self.load.running():
             time.sleep(2)
-            self.strike(fault, spared)
+            self.strike(fault, command or self.commands.draw(), spared)
             time.sleep(self.rng.uniform(0, 3))
 
         # The clients are stopped while `status` is asked, because its promise covers only what is stored by then.
@@ -175,10 +190,9 @@ class Torture:
             return leader
         return victim
 
-    def strike(self, fault, spared):
+    def strike(self, fault, command, spared):
         """Runs one fault and a command, or two faults if the cluster tolerates the loss of two nodes."""
         victims = {self.choose_victim(fault, spared, []): fault}
-        command = self.commands.draw()
         may_have_two = fault is not faults.power_cut_of_all and self.witness.status()["data"]["tolerates"]["nodes"] >= 2
         # The second fault is mended first, and the scrub that mends rot needs all nodes.
         if (
@@ -347,7 +361,7 @@ class Torture:
         self.samples.append(sample)
         self.say("  " + ", ".join(f"{name} {number:.0f}" for name, number in vars(sample).items()))
 
-    def report(self, flatness):
+    def report_load(self):
         requests = sum((client.connections.counts for client in self.load.clients), collections.Counter())
         acknowledged = sum(ledger.acknowledged_bytes for ledger in self.ledgers)
         verified = sum(ledger.verified_bytes for ledger in self.ledgers)
@@ -356,9 +370,6 @@ class Torture:
         print(f"bytes:     {acknowledged // MIB} MiB acknowledged, {verified // MIB} MiB read back and compared")
         print(f"history:   {self.registers.checked} requests are strictly linearizable")
         print(f"service:   a write, its read and its deletion took at most {self.slowest_probe_seconds:.1f} s")
-        print(f"resources: {flatness}")
-        nodes = "one node" if self.is_single else f"{len(self.cluster.nodes)} nodes"
-        print(f"torture: {nodes} passed after {(time.monotonic() - self.began) / 60:.0f} minutes")
 
 
 def fault_by_name(name):
@@ -404,7 +415,7 @@ def save_statuses(cluster):
 def torture(cluster, checker, options):
     try:
         cluster.set_up(options.nodes)
-        Torture(cluster, checker, options).run(rotates_master_key=not options.faults)
+        Torture(cluster, checker, options).run(has_all_faults=not options.faults)
     except Exception:
         print(
             f"torture: FAILED at {time.strftime('%H:%M:%S', time.gmtime())}; the logs are in {cluster.evidence}",

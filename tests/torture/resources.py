@@ -21,7 +21,8 @@ class Sample:
     threads: float
     # Without the Raft log, which takes an hour to reach its limit, and is checked against that instead.
     system_disk_mib: float
-    # The space of shards that no object needs.
+    # The space of shards that no object needs. Only the first 1,000 objects of the archive are listed, so a larger
+    # archive adds a constant amount.
     surplus_shard_mib: float
     # The files of an average drive. They include dead records, and the space that is kept for reuse. The log of the
     # drive's copy of the metadata is left out, and is checked like the Raft log.
