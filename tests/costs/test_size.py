@@ -30,6 +30,15 @@ def checkpoints(node):
     return sorted(node.data_dir.glob("raft/*.checkpoint"))
 
 
+def write_checkpoint(node):
+    """Returns the file of a new checkpoint. A scrub begins with one, and the rest of the scrub is not awaited."""
+    earlier = set(checkpoints(node))
+    node.does("scrub", "--no-wait")
+    until(lambda: set(checkpoints(node)) - earlier, 600, "a new checkpoint")
+
+    return checkpoints(node)[-1]
+
+
 def test_each_further_object_adds_little_to_the_merges_the_startup_and_a_checkpoint():
     """Regression: a startup read 1,100 bytes for each object, and a checkpoint took 212."""
     with cluster(1, cores=2, drives=1, serve_args=["--memory", "256MiB"]) as [node]:
@@ -40,8 +49,7 @@ def test_each_further_object_adds_little_to_the_merges_the_startup_and_a_checkpo
         assert table_bytes_written(node) / (MANY - FEW) <= 1000
         assert (bytes_read_by_startup(node) - few_bytes) / (MANY - FEW) <= 150
 
-        node.does("scrub")
-        assert checkpoints(node)[-1].stat().st_size / MANY <= 110
+        assert write_checkpoint(node).stat().st_size / MANY <= 110
 
 
 def test_a_lone_write_causes_less_than_a_kibibyte_of_checkpoint():
