@@ -19,6 +19,9 @@ pytestmark = pytest.mark.serial
 
 # Long enough to dwarf the time that the nodes need.
 ROUND_TRIP_MS = 100
+# A busy Raft log rewrites its sync marker at this interval. See raft/consensus/wal/marker.rs.
+MARKER_INTERVAL_SECONDS = 0.005
+MARKER_BYTES = 4096
 
 
 def falls_to(limit, measure):
@@ -60,7 +63,14 @@ def test_a_lone_put_puts_few_threads_to_sleep_and_writes_few_pages():
     with cluster(1, cores=1, drives=0) as [node]:
         flags = {"size": 4096, "connections": 1, "requests": 500, "signing": "unsigned"}
         falls_to(12, lambda: kernel_counts([node], node.user, "put", **flags)["thread sleeps"])
-        falls_to(14 << 10, lambda: kernel_counts([node], node.user, "put", **flags)["bytes written"])
+
+        def bytes_without_markers():
+            """The slower the machine is, the fewer requests share one write of the marker."""
+            counts = kernel_counts([node], node.user, "put", **flags)
+            markers = min(1, counts["seconds"] / MARKER_INTERVAL_SECONDS)
+            return counts["bytes written"] - markers * MARKER_BYTES
+
+        falls_to(14 << 10, bytes_without_markers)
 
 
 @pytest.mark.parametrize("connections", [1, 4, 64])

@@ -51,8 +51,8 @@ def table_bytes_written(node):
 
 
 def kernel_counts(nodes, client, operation, **flags):
-    """Runs a workload as `client`. Returns the counts of TRACEPOINTS and the bytes written, per request, over all
-    `nodes`."""
+    """Runs a workload as `client`. Returns the counts of TRACEPOINTS and the bytes written, over all `nodes`, and the
+    seconds that the workload took. Each figure is per request."""
     command = ["perf", "stat", "--field-separator=,", "--pid", ",".join(str(node.pid) for node in nodes)]
     for events in TRACEPOINTS.values():
         for event in events:
@@ -76,6 +76,7 @@ def kernel_counts(nodes, client, operation, **flags):
         prefixes = tuple(event.rstrip("*") for event in events)
         totals[name] = sum(int(count) for count, _unit, event, *_ in rows if event.startswith(prefixes))
     totals["bytes written"] = bytes_written(nodes) - written_before
+    totals["seconds"] = report["seconds"]
     return {name: total / report["requests"] for name, total in totals.items()}
 
 
