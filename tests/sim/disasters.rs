@@ -13,7 +13,7 @@ use raft::state::kv::MemoryKv;
 use crate::check::copies::{self, Listed};
 use crate::check::replicas::applied_state;
 use crate::machine::{Machine, WAL_DIR};
-use crate::metadata::{restore, scrub, wait_for_a_moment, wait_for_copies};
+use crate::metadata::{restore, restore_without_mirror, scrub, wait_for_a_moment, wait_for_copies};
 
 /// Every listed mirror has an entry this long after the node has applied it.
 const TRAIL_MAX: Duration = Duration::from_secs(1);
@@ -96,11 +96,17 @@ async fn restore_without_a_drive(machine: &Machine, random: &mut Random) -> Resu
     let mirrors = stop_and_check_mirrors(machine, random).await?;
     let mut drives = machine.drives();
     let absent = drives.swap_remove(random.index(drives.len()));
+
+    let mut absent_last_index = None;
+    if let Some(mirror) = mirrors.iter().find(|mirror| mirror.drive.id == absent.id) {
+        let restored = copies::restore(mirror.files(), mirror.directory.clone(), None)?;
+        absent_last_index = Some(restored.last_index);
+    }
     absent.detach([Attachment::Unmounted, Attachment::Unplugged][random.index(2)]);
 
     // Only a synchronous mirror proves that it has the last writes. If there is a doubt, the data directory comes back.
     let has_proof = |mirror: &Listed| mirror.is_synchronous && mirror.drive.id != absent.id;
-    let doubt = restore(machine, random).await?;
+    let doubt = restore_without_mirror(machine, random, absent_last_index).await?;
     if let Some(doubt) = doubt.filter(|_| mirrors.iter().any(has_proof)) {
         return Err(format!(
             "the absence of {} prevents a restore: {doubt}",

@@ -205,6 +205,20 @@ pub async fn wait_for_a_moment(random: &mut Random) {
 
 /// Replaces the data directory of a stopped node from its drives, as a start does. Returns the doubt that prevents it.
 pub async fn restore(machine: &Machine, random: &mut Random) -> Result<Option<String>, String> {
+    restore_without_mirror(machine, random, None).await
+}
+
+/// Like [`restore`], while a drive is absent. `absent_last_index` is the last entry of that drive's mirror, if it has
+/// one.
+///
+/// That mirror may end with a batch that no other disk has, and that was therefore never acknowledged. A real node
+/// cannot know this. It refuses the returning drive until an operator has chosen one of the two timelines. Simulated
+/// nodes skip that check, so this function makes the operator's choice, which is the restored timeline.
+pub async fn restore_without_mirror(
+    machine: &Machine,
+    random: &mut Random,
+    absent_last_index: Option<u64>,
+) -> Result<Option<String>, String> {
     control::record_fault(Fault::Crash, "the data directory is lost");
     let drives = machine.drives().into_iter();
     let paths: BTreeMap<u32, _> = drives
@@ -243,7 +257,14 @@ pub async fn restore(machine: &Machine, random: &mut Random) -> Result<Option<St
             .unwrap_or_default();
         let tip = LogTip::new(head.history, findings.last_index, findings.last_index);
         let loss = survey.possible_data_loss(&tip, &findings);
-        let history = tip.history_after_recovery(timeline, &Vec::from_iter(survey.tips()));
+
+        let mut seen = Vec::from_iter(survey.tips());
+        if let Some(last_index) = absent_last_index
+            && last_index > tip.last_index
+        {
+            seen.push(LogTip::new(tip.history.clone(), last_index, tip.last_index));
+        }
+        let history = tip.history_after_recovery(timeline, &seen);
         Ok((loss.map(|loss| loss.to_string()), manifest.epoch, history))
     };
     let (doubt, epoch_of_drives, history) = offline_step(machine, salvage).await?;
