@@ -83,8 +83,8 @@ fn parse_fault(name: &str) -> Result<Fault, String> {
         .ok_or_else(|| format!("expected one of {names}"))
 }
 
-/// The number of seeds that each child process runs.
-pub const CHUNK: u64 = 25;
+/// The number of seeds that each child process runs. It is small, so that all jobs end at about the same time.
+pub const CHUNK: u64 = 5;
 
 // Lines of a child's summary that the parent reads.
 const CLUSTERS: &str = "clusters";
