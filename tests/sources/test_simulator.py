@@ -13,6 +13,7 @@ pytestmark = pytest.mark.serial
 
 @pytest.mark.ci
 def test_fixed_seeds(succeeds):
+    """The script .ci/run leaves this test out, and runs the same command in the background."""
     succeeds("tests/sim/run", "--from=1", "--seeds=200")
 
 
