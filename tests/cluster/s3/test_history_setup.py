@@ -331,14 +331,21 @@ def test_windows_for_new_buckets_and_short_names_wait_for_the_end_of_an_upgrade(
 
     assert "upgrade" in new.refuses("tune", "--default-history", "7d")
     assert "upgrade" in new.refuses("bucket", "create", "refused", "--history", "7d")
-    assert "older version" in old.refuses("tune", "--default-history", "7d")
-    assert "created without a history" in old.refuses("bucket", "create", "ignored", "--history", "7d")
+    assert "does not understand this command" in old.refuses("tune", "--default-history", "7d")
+
+    # The admin port of the old node must reject the new flags, and not ignore them.
+    for words in (["tune", "--default-history", "7d"], ["bucket", "create", "refused", "--history", "7d"]):
+        code, said = remote(old, *words)
+        assert code == 1 and "use the same version of hamster as the node" in said
+    assert "refused" not in new.does("bucket", "list")
 
     file = tmp_path / "hamster.toml"
     file.write_text(f'[buckets.{LONG}]\nhistory = "1d"\n')
     code, said = remote(old, "apply", file)
+    assert code == 1 and "run the command at an upgraded node" in said
+    code, said = remote(new, "apply", file)
     assert code == 0, said
-    assert all(f"{LONG}--at-" in node.does("history", LONG) for node in (old, new))
+    assert all(f"{LONG}--at-" in remote(node, "history", LONG)[1] for node in (old, new))
 
     old.binary = new.binary
     old.restart()
