@@ -4,11 +4,13 @@ Most of its objects are small. Some are erasure-coded, and each of those has a c
 a history, and a quota that the objects fill exactly."""
 
 import concurrent.futures
+import contextlib
 import random
 
 from support.clients.access import new_key, statement
 from support.clients.changes import root
 from support.clients.history import moment, stamp, wait_for_rewind
+from support.clients.session import Session
 from support.clients.values import describe, value
 
 from .client import Connections, Violation
@@ -131,8 +133,9 @@ class Archive:
 
     def verify_all(self):
         """Lists the bucket, and reads every byte of it."""
-        pages = root(self.cluster.nodes[0]).get_paginator("list_objects_v2").paginate(Bucket=BUCKET)
-        listed = [entry["Key"] for page in pages for entry in page["Contents"]]
+        # boto3 would take minutes to parse the listing of a million objects.
+        with contextlib.closing(Session(self.cluster.nodes[0])) as session:
+            listed = session.list_keys(BUCKET)
         if listed != [key_of(number) for number in range(self.objects)]:
             raise Violation(f"the listing of {BUCKET} has {len(listed)} keys, and differs from what was written")
 
