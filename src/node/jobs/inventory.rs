@@ -627,3 +627,72 @@ impl Job for Inventory {
         Ok(Next::Continue)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use engine::drives::{Disk, NodeDrives};
+    use engine::io::block_on;
+    use engine::placement::Profile;
+    use engine::shard::{ShardStore, mesh_inits};
+    use raft::state::cluster::index::IndexRecord;
+
+    use super::*;
+
+    const PARTITION: Partition = 7;
+
+    /// Returns the index entry of a blob whose only shard is on `drive`.
+    fn entry(data_id: DataId, drive: DriveId, is_damaged: bool) -> IndexEntry {
+        let group = Group {
+            partition: PARTITION,
+            profile: Profile { k: 1, m: 0 },
+            is_small: false,
+            is_provisional: false,
+            has_other_class: false,
+            damaged: u64::from(is_damaged),
+            drives: [drive].into_iter().collect(),
+        };
+        let record = IndexRecord {
+            size: 1 << 20,
+            ..IndexRecord::default()
+        };
+        IndexEntry {
+            group,
+            data_id: data_id.0.into(),
+            record,
+        }
+    }
+
+    #[test]
+    fn an_inventory_reports_a_missing_shard_that_is_not_recorded_as_damaged() {
+        let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
+        let drives = NodeDrives::single(1, 1, Disk::new(directory.path()));
+
+        block_on(async {
+            let init = mesh_inits(1).pop().unwrap();
+            let opened = ShardStore::open(init, drives, |config| config).await;
+            let shards = opened.unwrap();
+            let empty_drive = shards.drives().next().unwrap();
+
+            let unrecorded = DataId([1; 16]);
+            let recorded = DataId([2; 16]);
+            let never_written = DataId([3; 16]);
+            let entries = [
+                entry(unrecorded, empty_drive.id(), false),
+                entry(recorded, empty_drive.id(), true),
+                entry(never_written, DriveId::NONE, false),
+            ];
+            let mut findings = Findings::default();
+            let suspects = mark_entries(&empty_drive, &entries, &mut findings).await;
+            shards.close().await;
+
+            let expected = UnconfirmedShard {
+                drive: empty_drive.id(),
+                partition: PARTITION,
+                data_id: unrecorded,
+            };
+            assert_eq!(suspects.unwrap(), [expected]);
+            assert_eq!(findings.missing, 1, "the recorded shard is counted at once");
+        })
+        .unwrap();
+    }
+}
