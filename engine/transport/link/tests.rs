@@ -246,7 +246,8 @@ fn calls_pass_while_all_streams_are_open_and_one_more_stream_is_refused() {
                 body: Vec::new(),
                 bulk: Buf::empty(),
             };
-            streams.push(link.open(first).await.expect("open"));
+            let open = crate::io::timeout(QUEUE_TIMEOUT, link.open(first));
+            streams.push(open.await.expect("a stream has a slot").expect("open"));
         }
         assert_eq!(link.open(message(KEEP, 0)).await.err(), Some(End::Busy));
         let call = |link: Link| spawn(async move { link.call(message(ECHO, 9)).await });
