@@ -150,9 +150,14 @@ impl Pattern {
         wildcards: Wildcards,
         variables: Variables,
     ) -> Result<Pattern, PolicyError> {
-        // Most patterns have one token, and a policy can have thousands.
+        // A policy can have thousands of short patterns, so do not let their vectors grow. Each wildcard is a token,
+        // and may be followed by a token of text.
+        let wildcard_count = match wildcards {
+            Wildcards::Expanded => text.matches(['*', '?']).count(),
+            Wildcards::Literal => 0,
+        };
         let mut pattern = Pattern {
-            tokens: Vec::with_capacity(1),
+            tokens: Vec::with_capacity(text.len().min(1 + 2 * wildcard_count)),
         };
 
         while let Some(first) = text.chars().next() {
