@@ -50,10 +50,19 @@ const ALLOCATION_PER_BYTE: usize = 32;
 /// A suspect is sent this often. It fails only if it exceeds its budget every time, since noise can
 /// only add to a cost.
 const ATTEMPTS: usize = 5;
+/// The node is quiet if it allocates fewer than [`QUIET_ALLOCATION`] bytes in this time.
+const QUIET_INTERVAL: Duration = Duration::from_millis(200);
+const QUIET_ALLOCATION: usize = 64 << 10;
+const BACKGROUND_WORK_TIMEOUT: Duration = Duration::from_secs(120);
 /// The number of fixed seeds for each shape.
 const FIXED_SEEDS_PER_SHAPE: u64 = 12;
-/// Seeds that once exceeded their budget: the long header names of a presigned query were compared in pairs.
-const KEPT_SEEDS: [u64; 1] = [196_399_381_708_580];
+/// Seeds that once exceeded their budget.
+const KEPT_SEEDS: [u64; 2] = [
+    // The long header names of a presigned query were compared in pairs.
+    196_399_381_708_580,
+    // A new policy with 3,800 patterns, which were parsed into vectors that were too large.
+    197_981_939_872_414,
+];
 
 /// The resources that one exchange has used.
 struct Cost {
@@ -148,6 +157,20 @@ impl Units {
     }
 }
 
+/// Waits until the process has almost stopped allocating. Work such as a checkpoint can outlast all
+/// attempts of a case, and its allocations would count as those of the request.
+async fn wait_for_background_work() {
+    let deadline = io::now() + BACKGROUND_WORK_TIMEOUT;
+    loop {
+        let allocated_before = ALLOCATOR.stats().bytes_allocated;
+        io::sleep(QUIET_INTERVAL).await;
+        if ALLOCATOR.stats().bytes_allocated - allocated_before < QUIET_ALLOCATION {
+            return;
+        }
+        assert!(io::now() < deadline, "the idle node keeps allocating");
+    }
+}
+
 /// Sends a case until it stays within its budget, at most [`ATTEMPTS`] times. Returns its lowest
 /// usage.
 async fn lowest_usage(node: &Node, units: &Units, case: &Case) -> Usage {
@@ -157,6 +180,10 @@ async fn lowest_usage(node: &Node, units: &Units, case: &Case) -> Usage {
         if !lowest.is_over_budget() {
             break;
         }
+        if lowest.allocation > 1.0 {
+            wait_for_background_work().await;
+        }
+
         let usage = units.usage(case, &measure(node, &request).await);
         lowest.cpu = lowest.cpu.min(usage.cpu);
         lowest.allocation = lowest.allocation.min(usage.allocation);

@@ -123,6 +123,9 @@ pub struct Case {
     pub cors: Option<String>,
     /// The number of objects in a DeleteObjects.
     pub listed_objects: usize,
+    /// The size of the policy that the request stores. When the request is repeated, it consults
+    /// that policy instead of `bucket_policy`.
+    new_policy_bytes: usize,
     /// Whether a policy has patterns that need backtracking.
     pub has_wildcards: bool,
     summary: String,
@@ -138,6 +141,7 @@ pub struct Draft<'a> {
     bucket_policy: Option<Policy>,
     cors: Option<String>,
     listed_objects: usize,
+    new_policy_bytes: usize,
     has_wildcards: bool,
 }
 
@@ -154,6 +158,7 @@ impl Case {
             bucket_policy: None,
             cors: None,
             listed_objects: 0,
+            new_policy_bytes: 0,
             has_wildcards: false,
         };
         let address = std::net::Ipv4Addr::from(0x0a00_0000 | (seed as u32 & 0x00ff_ffff));
@@ -163,6 +168,7 @@ impl Case {
             condition_key,
             cors,
             listed_objects,
+            new_policy_bytes,
             ..
         } = draft;
         let signing = match random.below(8) {
@@ -198,6 +204,7 @@ impl Case {
             session_policy,
             cors,
             listed_objects,
+            new_policy_bytes,
             has_wildcards,
             summary,
         }
@@ -206,7 +213,8 @@ impl Case {
     /// The size of the stored settings that the request consults. A session's policy is in the
     /// request itself.
     pub fn settings_bytes(&self) -> usize {
-        self.bucket_policy.len() + self.cors.as_ref().map_or(0, String::len)
+        let policy_bytes = self.bucket_policy.len().max(self.new_policy_bytes);
+        policy_bytes + self.cors.as_ref().map_or(0, String::len)
     }
 }
 
@@ -587,6 +595,7 @@ fn json(draft: &mut Draft<'_>, holder: Holder, bytes: usize) -> String {
 
 fn policy_document(draft: &mut Draft<'_>) -> Request {
     let document = json(draft, Holder::Bucket, BUCKET_POLICY_BYTES);
+    draft.new_policy_bytes = document.len();
     draft.with_body(Request::new("PUT", "/bucket?policy"), document)
 }
 
