@@ -11,6 +11,8 @@ use std::ffi::c_long;
 
 use libmimalloc_sys as mimalloc;
 
+use super::{PAGE_BYTES, huge_pages};
+
 /// mimalloc, for `#[global_allocator]`.
 pub struct Allocator;
 
@@ -60,6 +62,13 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        // Only I/O buffers are aligned to a page.
+        if layout.align() == PAGE_BYTES
+            && let Some(block) = huge_pages::allocate_zeroed(layout)
+        {
+            return block.as_ptr();
+        }
+
         // SAFETY: as for `alloc`.
         unsafe { mimalloc::mi_zalloc_aligned(layout.size(), layout.align()).cast() }
     }

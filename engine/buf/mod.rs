@@ -5,6 +5,7 @@
 //! memory that requests use is limited by the memory budget ([`crate::budget`]).
 
 mod allocator;
+pub mod huge_pages;
 mod memory;
 mod striped;
 

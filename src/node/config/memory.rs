@@ -11,7 +11,7 @@ use std::fs::read_to_string;
 use std::path::Path;
 
 use engine::budget::CoreMemory;
-use engine::buf::Allocator;
+use engine::buf::{Allocator, huge_pages};
 use raft::state::kv::StoreMemory;
 
 use crate::error::{Error, Result};
@@ -146,17 +146,26 @@ impl MemoryPlan {
     /// memory.
     pub fn configure_allocator(&self) {
         Allocator::return_memory_promptly();
-        if self.total >= 2 * DEFAULT_BYTES_PER_CORE {
-            return;
+
+        let is_small = self.total < 2 * DEFAULT_BYTES_PER_CORE;
+        if is_small {
+            Allocator::return_large_ranges_at_once();
         }
 
-        Allocator::return_large_ranges_at_once();
-
-        // The allocator requests transparent huge pages, and partly used huge pages waste tens of MiB.
-        if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
-            tracing::warn!(%error, "cannot turn off transparent huge pages, so the node may use \
-                 more memory than --memory");
+        // Even among the buffers, partly used huge pages waste tens of MiB.
+        if is_small || !huge_pages::are_available() {
+            turn_off_huge_pages();
+        } else if let Err(error) = huge_pages::confine_to_buffers(self.total as usize) {
+            tracing::warn!(%error, "cannot use huge pages for the buffers, so large requests take more CPU time");
+            turn_off_huge_pages();
         }
+    }
+}
+
+fn turn_off_huge_pages() {
+    if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
+        tracing::warn!(%error, "cannot turn off transparent huge pages, so the node may use more \
+             memory than --memory");
     }
 }
 
