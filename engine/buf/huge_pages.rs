@@ -107,6 +107,9 @@ pub fn confine_to_buffers(budget_bytes: usize) -> Result<(), HugePageError> {
 
 /// Allocates a zeroed block in the arena of the buffers. Returns `None` if there is no such arena, or if the arena is
 /// full or was full recently. The block is freed like any other.
+///
+/// If a thread's first buffer finds the arena full, mimalloc prints "unable to allocate memory for a thread local
+/// heap". That line is harmless, because the buffer is then allocated elsewhere.
 pub(super) fn allocate_zeroed(layout: Layout) -> Option<NonNull<u8>> {
     let heap = NonNull::new(BUFFER_HEAP.load(Ordering::Acquire))?;
 
@@ -200,7 +203,7 @@ mod tests {
         const ARENA_MIB: usize = 64;
         let large = Layout::from_size_align(1 << 20, PAGE_BYTES).unwrap();
         let small = Layout::from_size_align(PAGE_BYTES, PAGE_BYTES).unwrap();
-        if !are_available() {
+        if !are_available() || getrlimit(Resource::As).current.is_some() {
             return;
         }
         confine_to_buffers(ARENA_MIB << 20).unwrap();

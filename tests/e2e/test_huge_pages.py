@@ -6,6 +6,7 @@ does that too slowly for a short test, so these tests check the advice that the 
 
 import dataclasses
 import pathlib
+import resource
 
 import pytest
 
@@ -49,6 +50,7 @@ def resident_bytes(node, flag):
     return sum(mapping.resident_bytes for mapping in mappings(node) if flag in mapping.flags)
 
 
+@pytest.mark.skipif(resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY, reason="needs no `ulimit -v`")
 def test_huge_pages_are_requested_for_buffers_and_refused_for_the_rest_of_the_heap(lab):
     node = lab.add(serve_args=["--memory", "512MiB"])
     objects = node.fill("large", 8, 4 * MIB)
